@@ -58,7 +58,7 @@ papers:
 
 # Generate the Kafka codec again from the message definitions
 codec:
-    uv run python -m orderwire.kafka.generate
+    uv run python -m orderwire_lab.codegen.generate
 
 # Refresh the pins in pyproject.toml from what is installed now
 pins:

@@ -40,34 +40,34 @@ import pyarrow.parquet as pq
 from harness import arguments, report
 from pyspark.sql import SparkSession
 
+from orderwire.audit.batch.audit import AuditOptions, audit, plan_run
+from orderwire.audit.batch.source import ParquetSource, settings_of
+from orderwire.audit.external.audit import audit_events
+from orderwire.audit.external.log import EventLog, LogFormat
+from orderwire.audit.external.reader import EventFile
+from orderwire.audit.kernels.slices import audit_slice
+from orderwire.audit.kernels.survey import SURVEYED, survey
+from orderwire.audit.report import AuditReport
 from orderwire.pipeline.analysis.audit.external import audit_on_spark
 from orderwire.pipeline.analysis.audit.jobs import audit_files, audit_frame
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
-from orderwire.research.generators.discovery_synthetic import (
+from orderwire.trace.schema import arrow_schema, spark_ddl
+from orderwire_lab.generators.discovery_synthetic import (
     DomainFaults,
     SyntheticDomain,
     synthetic_domain_batches,
 )
-from orderwire.research.generators.group_synthetic import (
+from orderwire_lab.generators.group_synthetic import (
     GroupTraceSettings,
     synthetic_group,
     synthetic_group_batches,
 )
-from orderwire.research.generators.synthetic import (
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_batches,
     synthetic_table,
 )
-from orderwire.trace.schema import arrow_schema, spark_ddl
-from orderwire.verify.batch.audit import AuditOptions, audit, plan_run
-from orderwire.verify.batch.source import ParquetSource, settings_of
-from orderwire.verify.external.audit import audit_events
-from orderwire.verify.external.log import EventLog, LogFormat
-from orderwire.verify.external.reader import EventFile
-from orderwire.verify.kernels.slices import audit_slice
-from orderwire.verify.kernels.survey import SURVEYED, survey
-from orderwire.verify.report import AuditReport
 
 SIZES = (100_000, 1_000_000, 2_000_000, 10_000_000)
 QUICK_SIZES = (20_000, 100_000)

@@ -24,16 +24,16 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from harness import arguments, report
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.persistence.records import RecordHeader, SpreadHeader, StreamSpread, encode_header
-from orderwire.persistence.status import records as status
-from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import Lake, Progress, TopicSource, ingest_fleet, ingest_table
 from orderwire.pipeline.account.lakes import find_gaps
 from orderwire.pipeline.account.ledger import AccountLedger
 from orderwire.pipeline.ingestion.builtin import follow_ingest
 from orderwire.pipeline.ingestion.status_watch import StatusWatch
 from orderwire.pipeline.sequences.numbering import Collector
+from orderwire.records.records import RecordHeader, SpreadHeader, StreamSpread, encode_header
+from orderwire.records.status import records as status
+from orderwire.records.status.topics import status_topic
+from orderwire.server.broker import BrokerProcess
 
 CASES = ("robots", "mqtt", "spread", "raw")
 ROBOTS, MQTT_TOPICS, BACKLOG, BATCH, LOSS_PERIOD = 1_000, 100_000, 500_000, 1_000, 10_007

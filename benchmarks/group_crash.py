@@ -27,12 +27,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire import LocalProtocolError, TotalGroup, Trace
-from orderwire.aio.net.clock import GroupClock, shared_origin_ns
-from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource, open_source
+from orderwire.audit.report import AuditReport
+from orderwire.net.clock import GroupClock, shared_origin_ns
+from orderwire.net.zookeeper.server import managed_zookeeper
 from orderwire.trace.reader import read_trace, write_trace
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource, open_source
-from orderwire.verify.report import AuditReport
 
 MEMBERS = 3
 PAYLOAD = bytes(200)

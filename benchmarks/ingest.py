@@ -38,15 +38,15 @@ from pyspark.sql import functions as F
 from pyspark.sql.avro.functions import from_avro
 from pyspark.sql.protobuf.functions import from_protobuf
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.analysis.audit.jobs import audit_files
 from orderwire.pipeline.decoding.encodings import proto_files
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.typed.ingest import ingest_table
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.research.generators.synthetic import SyntheticSettings
-from orderwire.schemas.protobuf import message_class
+from orderwire.records.schemas.protobuf import message_class
+from orderwire.server.broker import BrokerProcess
+from orderwire_lab.generators.synthetic import SyntheticSettings
 
 sys.path.append(str(Path(__file__).parents[1] / "tests/support"))
 from maven import connector_jars, resolve_jars

@@ -22,8 +22,8 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from harness import arguments, report
 from pyspark.sql import SparkSession
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, Progress, TopicSource, ingest_table, spark_session
+from orderwire.server.broker import BrokerProcess
 
 READINGS, QUICK_READINGS = 1_000, 50
 

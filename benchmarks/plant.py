@@ -40,10 +40,10 @@ from deltalake import DeltaTable
 from harness import arguments, at_least, report
 from peers.plant_node import TOPIC
 
-from orderwire.aio.child_process import kill_group, log_tail, reap, spawn
-from orderwire.chaos.namespaces import Namespace, program
+from orderwire.net.child_process import kill_group, log_tail, reap, spawn
 from orderwire.pipeline.spark.session import SessionSettings, spark_settings
-from orderwire.recorder.spool.batches import INTERVAL_S
+from orderwire.spool.batches import INTERVAL_S
+from orderwire_lab.chaos.namespaces import Namespace, program
 
 sys.path.append(str(Path(__file__).parents[1] / "tests/support"))
 from apache_kafka import running_kafka

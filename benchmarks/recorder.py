@@ -22,9 +22,9 @@ import psutil
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from paho.mqtt.client import CallbackAPIVersion, Client
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.chaos.namespaces import Namespace, NetworkSwitch, program
-from orderwire.recorder.spool.store import waiting_samples
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool.store import waiting_samples
+from orderwire_lab.chaos.namespaces import Namespace, NetworkSwitch, program
 
 LOG = "10.77.0.1:9092"
 WAIT_S = 400

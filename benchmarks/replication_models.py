@@ -26,10 +26,10 @@ from mutants.replication_mutants import MUTANTS, caught
 from mutants.replication_standby_mutants import STANDBY_MUTANTS
 from mutants.replication_standby_mutants import caught as standby_caught
 
+from orderwire.audit.replicated.invariants import by_invariant
 from orderwire.broker.replication.settings import Mode
-from orderwire.research.sim.replication.paper_active_active import Initiators, search
-from orderwire.research.sim.replication.run import run_replication
-from orderwire.verify.replicated.invariants import by_invariant
+from orderwire_lab.sim.replication.paper_active_active import Initiators, search
+from orderwire_lab.sim.replication.run import run_replication
 
 SCOPES: dict[str, tuple[int, dict[str, int]]] = {
     "2 replicas, 1 message, 1 crash": (1, {"crashes": 1}),

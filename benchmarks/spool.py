@@ -18,7 +18,7 @@ import harness
 from confluent_kafka import Producer
 
 from orderwire import Fifo, Participant, Persistent, Topic, sync
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 
 FRAME_BYTES = 500_000
 PACED_SAMPLES = 1_000

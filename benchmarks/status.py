@@ -20,14 +20,14 @@ import harness
 from recorder import LOG, Site, until
 
 from orderwire import Fifo, Participant, Persistent, Topic
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.net.status_follower import StatusFollower
-from orderwire.recorder.status.reporter import IDLE_S, INTERVAL_S, LONG_IDLE_FACTOR, StatusReporter
+from orderwire.records.status.follower import StatusFollower
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool.status.reporter import IDLE_S, INTERVAL_S, LONG_IDLE_FACTOR, StatusReporter
 
 TOPIC = Topic("bench", Fifo(), durability=Persistent())
 WITHOUT_STATUS = """
 import runpy
-from orderwire.recorder.status.reporter import StatusReporter
+from orderwire.spool.status.reporter import StatusReporter
 StatusReporter.start = lambda self: None
 runpy.run_module("orderwire", run_name="__main__")
 """

@@ -13,8 +13,8 @@ from zipfile import ZipFile
 import pytest
 from release_harness.distributions import CORE, FULL, GIT, ROOT, Environment, built_wheel
 
+from orderwire.base.extras import EXTRAS, advice, install_command, modules_of
 from orderwire.cli import bridge
-from orderwire.kernel.extras import EXTRAS, advice, install_command, modules_of
 
 
 def requirements(*extras):
@@ -75,7 +75,7 @@ def test_each_bridge_has_the_extra_of_its_name():
 
 @pytest.mark.parametrize("project", [FULL["project"], CORE["project"]], ids=["full", "core"])
 def test_advice_installs_the_missing_package(project, monkeypatch):
-    monkeypatch.setattr("orderwire.kernel.extras.installed", lambda: {project["name"]: "1"})
+    monkeypatch.setattr("orderwire.base.extras.installed", lambda: {project["name"]: "1"})
     for module in EXTRAS:
         message = advice(ModuleNotFoundError(name=module), "spark")
         named = re.findall(r"pip install '.*\[(\w+)\]'", message)

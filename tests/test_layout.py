@@ -6,8 +6,8 @@ import sys
 
 import grimp
 
-from orderwire.ordering.catalog import ALGORITHMS, algorithm
-from orderwire.research.baselines.causal.catalog import BASELINES
+from orderwire.messaging.causal.baselines.catalog import BASELINES
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, algorithm
 
 
 def test_no_import_cycle_even_for_type_checking():
@@ -30,9 +30,9 @@ from orderwire import DeltaCausal, Published, Topic, sync
 
 with sync.Participant("a") as participant:
     participant.writer(Topic("t", order=DeltaCausal(lifetime_ms=250)))
-    print("orderwire.research" in sys.modules)
+    print("orderwire_lab" in sys.modules)
     participant.writer(Topic("u", order=Published(lifetime_ms=250, algorithm="yavatkar-mcp")))
-    print("orderwire.research" in sys.modules)
+    print("orderwire_lab" in sys.modules)
 """
     output = subprocess.check_output([sys.executable, "-c", program], text=True)
     assert output.split() == ["False", "True"]
@@ -41,9 +41,9 @@ with sync.Participant("a") as participant:
 def test_the_baselines_do_not_load_the_catalog_even_dynamically() -> None:
     program = """
 import sys
-import orderwire.research.baselines.causal.catalog
+import orderwire.messaging.causal.baselines.catalog
 
-print("orderwire.ordering.catalog" in sys.modules)
+print("orderwire.messaging.causal.core.catalog" in sys.modules)
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True).strip() == "False"
 

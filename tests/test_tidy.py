@@ -75,7 +75,7 @@ def test_rules_catch_what_they_ban() -> None:
 
 
 def test_no_group_request_uses_the_admin_client_of_librdkafka() -> None:
-    """It can abort the process when a broker restarts. `aio.net.kafka_groups` sends them."""
+    """It can abort the process when a broker restarts. `kafka.clients.groups` sends them."""
     methods = re.compile(r"\b(list|describe|delete|alter)_(consumer_group\w*|groups)\b(?! import)")
     users = {
         (path.relative_to(SOURCE).as_posix(), found[0])

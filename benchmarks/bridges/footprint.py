@@ -45,11 +45,11 @@ from paho.mqtt.client import CallbackAPIVersion, Client
 from polling import Poller
 from process_harness.set_ups import add_robot, configure, init_plant, init_server
 
-from orderwire.chaos.namespaces import Namespace, program
 from orderwire.pipeline import Lake, optimize
 from orderwire.pipeline.ingestion.auto.trigger import WAIT_MAX_S
 from orderwire.pipeline.maintenance.compaction import TIER_FILES_MAX, file_rows, merge_task
 from orderwire.pipeline.maintenance.jobs import STEP_BYTES, STEP_ROWS, stored_file
+from orderwire_lab.chaos.namespaces import Namespace, program
 
 ORDERWIRE = sys.executable, "-m", "orderwire"
 BROKER = "127.0.0.1:9092"

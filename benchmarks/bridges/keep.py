@@ -46,8 +46,8 @@ from bridge_harness.ros_types import Header
 from namespaces import network
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.dds.settings import configuration
+from orderwire.recorder.dds.settings import configuration
+from orderwire.server.broker import BrokerProcess
 
 FRAME_BYTES, RATE_HZ = 6_000_000, 15
 KEEP_MIB = 256

@@ -45,10 +45,10 @@ from plant_harness.site import Site, connect, until, wait
 from polling import Poller
 from web_harness.console import Api
 
-from orderwire.chaos.namespaces import Namespace
 from orderwire.pipeline import Lake
 from orderwire.pipeline.decoding.formats.tags.columns import STORED
 from orderwire.pipeline.storage.parts import PartWriter
+from orderwire_lab.chaos.namespaces import Namespace
 
 PERIOD_S, SLOW_PERIOD_S = 10, 600
 NEW_SERVICES = 3

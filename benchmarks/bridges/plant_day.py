@@ -31,10 +31,10 @@ from bridge_harness.small_sources import play, small_plant
 from confluent_kafka import Producer
 from footprint import DAY_S, ORDERWIRE, PLANT_TAGS, until
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.chaos.namespaces import Namespace
-from orderwire.persistence.records import HEADER, decode_header, encode_header
 from orderwire.pipeline import Lake, optimize
+from orderwire.records.records import HEADER, decode_header, encode_header
+from orderwire.server.broker import BrokerProcess
+from orderwire_lab.chaos.namespaces import Namespace
 
 PERIOD_NS = 10 * 10**9
 INFLUX = "127.0.0.1:8086"

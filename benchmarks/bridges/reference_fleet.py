@@ -38,7 +38,7 @@ from reference_robot import Usage
 from robot_harness.checker import table_name
 from robot_harness.layout import E_STOP
 
-from orderwire.persistence.enrolled import samples_topic
+from orderwire.records.enrolled import samples_topic
 
 SAMPLE_S = 0.5
 SCRAPE_S = 10

@@ -32,9 +32,9 @@ from robot_harness import jazzy
 from robot_harness.deployment import BRIDGE_METRICS, BROKER, ROBOT, Deployment
 from robot_harness.robot import Robot
 
-from orderwire.bridges.dds.adapter import RECORDING_BATCH_S
-from orderwire.bridges.dds.cyclone import DdsNode
-from orderwire.bridges.dds.readers import READER_SAMPLES_MAX
+from orderwire.recorder.dds.adapter import RECORDING_BATCH_S
+from orderwire.recorder.dds.cyclone import DdsNode
+from orderwire.recorder.dds.readers import READER_SAMPLES_MAX
 
 PAUSES_S = {"bare_reader": 0, "batching_bare_reader": RECORDING_BATCH_S}
 DDS_DOMAIN = 1

@@ -30,7 +30,7 @@ from namespaces import network
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Topic, sync
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 
 PAYLOAD = "x" * 100
 PUBLISHER_LINES_MAX = 25_000

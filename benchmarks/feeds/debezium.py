@@ -19,9 +19,9 @@ import fastavro
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
+from orderwire.server.broker import BrokerProcess
 
 sys.path += [str(Path(__file__).parents[1]), str(Path(__file__).parents[2] / "tests/support")]
 from debezium_harness.feeds import events, recorded

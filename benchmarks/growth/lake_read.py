@@ -16,8 +16,8 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 
+from orderwire.base.tabular.locations import locate, remove_folder
 from orderwire.pipeline import Lake, spark_session
-from orderwire.tabular.locations import locate, remove_folder
 
 sys.path.insert(1, str(Path(__file__).parents[1]))
 sys.path.append(str(Path(__file__).parents[2] / "tests/support"))

@@ -21,8 +21,8 @@ from lake_harness.counting_proxy import counting_proxy
 from lake_harness.object_store import running_store, using_bucket
 from lake_harness.store_costs import Tables
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, find_gaps, spark_session
+from orderwire.server.broker import BrokerProcess
 
 ROWS = 100
 

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from orderwire import Fifo, Persistent, Topic
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
 
 SLICES = 100

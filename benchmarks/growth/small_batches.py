@@ -18,8 +18,8 @@ from threading import Event
 import psutil
 from confluent_kafka import Producer
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, Maintenance, TopicSource, ingest_table, spark_session
+from orderwire.server.broker import BrokerProcess
 
 sys.path.insert(1, str(Path(__file__).parents[1]))
 from harness import arguments, at_least, machine

@@ -14,8 +14,8 @@ from pathlib import Path
 import pyarrow.compute as pc
 from confluent_kafka import Producer
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, TopicSource, ingest_table, spark_session
+from orderwire.server.broker import BrokerProcess
 
 sys.path.insert(1, str(Path(__file__).parents[1]))
 from harness import arguments, at_least, machine

@@ -30,8 +30,8 @@ from unittest.mock import patch
 
 import psutil
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, find_gaps, spark_session
+from orderwire.server.broker import BrokerProcess
 
 sys.path += [str(Path(__file__).parents[1]), str(Path(__file__).parents[2] / "tests/support")]
 from harness import arguments, at_least, cpu_s_of, machine

@@ -23,10 +23,10 @@ from lake_harness.inline_spark import inline_spark
 from namespaces import network
 from pyspark.sql import functions as F
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, TopicSource, causes, ingest_fleet, spark_session
 from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.pipeline.queries.causality.query import EFFECTS_MAX
+from orderwire.server.broker import BrokerProcess
 
 ALARMS = 250
 FILES, FILE_ROWS = 100, 25_000

@@ -18,7 +18,7 @@ sys.path.append(str(Path(__file__).parents[2] / "tests/support"))
 
 from bridge_harness.discovered import BOND, Domain
 
-from orderwire.bridges.dds import graph
+from orderwire.recorder.dds import graph
 
 NODES, TOPICS, STEPS_PER_S = 25, 200, 10
 CHANGING_TOPICS, CHANGES_PER_STEP = 2_000, 10

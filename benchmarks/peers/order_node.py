@@ -36,7 +36,7 @@ from orderwire import (
     TotalGroupSettings,
     Unordered,
 )
-from orderwire.aio.total.relay import ChannelRelay
+from orderwire.messaging.total.sockets.relay import ChannelRelay
 
 PORT = 7_800
 RELAY_PORT = 7_801

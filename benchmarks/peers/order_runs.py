@@ -14,7 +14,7 @@ from peers.order_audit import cross_check
 from peers.prerequisites import JGROUPS_JAR, build
 from peers.testbed import START_DELAY_S, Node, RunError, Testbed, address, start_together, testbed
 
-from orderwire.aio.security.authority import Authority
+from orderwire.net.security.authority import Authority
 
 NODE = Path(__file__).with_name("order_node.py")
 NATS_PORT = 4222

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from orderwire.chaos.namespaces import Namespace, NetworkSwitch
+from orderwire_lab.chaos.namespaces import Namespace, NetworkSwitch
 
 INTERFACE = "owbench0"
 """The interface of every host. Nodes that multicast refuse to start where it does not exist."""

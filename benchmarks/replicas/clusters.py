@@ -12,9 +12,9 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from peers import prerequisites
 from peers.testbed import RunError, Testbed, address, testbed
 
-from orderwire.aio.cluster.status import ask_status
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
+from orderwire.broker.cluster.status import ask_status
+from orderwire.net.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
+from orderwire.server.broker import BrokerProcess
 
 BROKERS = range(3)
 CLIENTS = address(253)

@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 import click
 
-from orderwire.aio.server.limits import BrokerLimits
 from orderwire.broker.metadata.dynamic_config import BROKER_KEYS
 from orderwire.broker.metadata.topic_config import TOPIC_KEYS, ConfigKey, Support
 from orderwire.broker.quotas import QUOTA_KEYS, REFUSED_QUOTA_KEYS
 from orderwire.broker.requests.admin.entries import static_entries
+from orderwire.broker.server.limits import BrokerLimits
 from orderwire.broker.settings import BrokerSettings
 from orderwire.cli.main import COMMANDS, GROUPS, module_of
 from orderwire.cli.shell.help import HELP_ALL, OWN, SectionedCommand, full_help

@@ -145,7 +145,7 @@ __all__ = [
 def __getattr__(name: str) -> Any:
     """Import the API when it is first used: programs that need only a part stay quick."""
     if name in __all__:
-        from orderwire.kernel.systems import require_posix
+        from orderwire.base.systems import require_posix
 
         require_posix(ImportError)
         from orderwire import participant

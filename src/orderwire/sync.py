@@ -10,8 +10,24 @@ from functools import partial
 from typing import Any, Self, cast
 
 from orderwire import participant as aio
-from orderwire.discovery.maps import EndpointData
-from orderwire.kernel import BufferFullError, ClosedError, ProcessId
+from orderwire.base import BufferFullError, ClosedError, ProcessId
+from orderwire.messaging.bursts.queue import BlockingIterator
+from orderwire.messaging.bursts.writing import BlockingWriter, blocked_by
+from orderwire.messaging.discovery.backbone import GatewayState
+from orderwire.messaging.discovery.core.maps import EndpointData
+from orderwire.messaging.envelopes import HeaderValues, Key
+from orderwire.messaging.loop_thread import LoopThread
+from orderwire.messaging.participant import LINGER_S
+from orderwire.messaging.process.background import Background
+from orderwire.messaging.process.dispatcher import Dispatcher
+from orderwire.messaging.process.exits import flush_on_terminate
+from orderwire.messaging.process.shared_loop import SharedLoop
+from orderwire.messaging.process.signals import without_signals
+from orderwire.messaging.process.stalls import LoopBlockedError
+from orderwire.messaging.qos import Order
+from orderwire.messaging.samples import DiscoveryCounters, MemberChange
+from orderwire.messaging.services.calls import CallRequest
+from orderwire.messaging.services.responder import Handler
 from orderwire.participant import (
     Counters,
     Peer,
@@ -24,22 +40,6 @@ from orderwire.participant import (
     WriterEvent,
     Written,
 )
-from orderwire.participant.bursts.queue import BlockingIterator
-from orderwire.participant.bursts.writing import BlockingWriter, blocked_by
-from orderwire.participant.discovery.backbone import GatewayState
-from orderwire.participant.envelopes import HeaderValues, Key
-from orderwire.participant.loop_thread import LoopThread
-from orderwire.participant.participant import LINGER_S
-from orderwire.participant.process.background import Background
-from orderwire.participant.process.dispatcher import Dispatcher
-from orderwire.participant.process.exits import flush_on_terminate
-from orderwire.participant.process.shared_loop import SharedLoop
-from orderwire.participant.process.signals import without_signals
-from orderwire.participant.process.stalls import LoopBlockedError
-from orderwire.participant.qos import Order
-from orderwire.participant.samples import DiscoveryCounters, MemberChange
-from orderwire.participant.services.calls import CallRequest
-from orderwire.participant.services.responder import Handler
 
 __all__ = ["Participant", "Reader", "Responder", "Writer"]
 

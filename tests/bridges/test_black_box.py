@@ -17,21 +17,21 @@ from polling import DEADLINE_S, NEVER_S
 from view_cluster import until
 
 from orderwire import Fifo, Participant, Persistent
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges import black_box
-from orderwire.bridges.black_box import BlackBox, Triggers
-from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.report import Report
 from orderwire.cli.main import main
 from orderwire.cli.options.times import time_text
-from orderwire.persistence.records import decode_header
-from orderwire.persistence.requests import UploadRequest, decode_request
 from orderwire.pipeline.account.window import AccountWindow
-from orderwire.recorder.ring import recorder
-from orderwire.recorder.ring.ledger import read_ledger
-from orderwire.recorder.ring.store import RingStore
-from orderwire.recorder.status.run import BridgeRole
-from orderwire.web.fleet.sources import RunTotals, SourceSummary
+from orderwire.recorder import black_box
+from orderwire.recorder.black_box import BlackBox, Triggers
+from orderwire.recorder.inbound import Inbound
+from orderwire.recorder.report import Report
+from orderwire.records.records import decode_header
+from orderwire.records.requests import UploadRequest, decode_request
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.console.fleet.sources import RunTotals, SourceSummary
+from orderwire.spool.ring import recorder
+from orderwire.spool.ring.ledger import read_ledger
+from orderwire.spool.ring.store import RingStore
+from orderwire.spool.status.run import BridgeRole
 
 MINUTE_NS = 60 * 10**9
 

@@ -3,12 +3,12 @@
 from broker_harness.persistent_topics import asynchronous, consume
 
 from orderwire import Fifo, Participant, Persistent
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.report import Report
-from orderwire.participant.store_first import Recorder
-from orderwire.persistence.records import decode_header
-from orderwire.schemas import Schema
+from orderwire.messaging.store_first import Recorder
+from orderwire.recorder.inbound import Inbound
+from orderwire.recorder.report import Report
+from orderwire.records.records import decode_header
+from orderwire.records.schemas import Schema
+from orderwire.server.broker import BrokerProcess
 
 
 @asynchronous

@@ -11,19 +11,19 @@ from broker_harness.status import source_when, states
 from registry_harness.sparkplug import metric, payload
 from view_cluster import until
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.monitoring.monitor import _formatted
-from orderwire.aio.net.clock import GroupClock
-from orderwire.bridges import handover
-from orderwire.bridges import report as reporting
-from orderwire.bridges.dds.peers import ALONE_S, report_peers
-from orderwire.bridges.dds.progress import WriterProgress
-from orderwire.bridges.mqtt.packets import MqttMessage
-from orderwire.bridges.mqtt.server_queue import ServerQueue
-from orderwire.bridges.mqtt.sparkplug import NodeSequences
-from orderwire.bridges.report import Report
-from orderwire.persistence.status.records import Continuity
-from orderwire.recorder.status.drops import DropLog
+from orderwire.net.clock import GroupClock
+from orderwire.net.monitoring.monitor import _formatted
+from orderwire.recorder import handover
+from orderwire.recorder import report as reporting
+from orderwire.recorder.dds.peers import ALONE_S, report_peers
+from orderwire.recorder.dds.progress import WriterProgress
+from orderwire.recorder.mqtt.packets import MqttMessage
+from orderwire.recorder.mqtt.server_queue import ServerQueue
+from orderwire.recorder.mqtt.sparkplug import NodeSequences
+from orderwire.recorder.report import Report
+from orderwire.records.status.records import Continuity
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool.status.drops import DropLog
 
 VERSION_1 = (
     '{"version":1,"run":7,"source":"r1","boot":"an earlier one","selection":["**"],'

@@ -13,11 +13,11 @@ from registry_harness.sparkplug import metric, payload
 from view_cluster import until
 
 from orderwire import Fifo, Participant, Persistent
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.report import Report
 from orderwire.cli.bridge.naming import default_name
-from orderwire.recorder.status.run import BridgeRole
+from orderwire.recorder.inbound import Inbound
+from orderwire.recorder.report import Report
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool.status.run import BridgeRole
 
 
 @pytest.fixture(scope="module")

@@ -13,9 +13,9 @@ from polling import DEADLINE_S, NEVER_S
 from view_cluster import until
 
 from orderwire import Fifo, Sample, Topic, sync
-from orderwire.bridges import outbound
-from orderwire.bridges.adapter import Adapter, Selection
-from orderwire.participant.recording import BATCH_SAMPLES, Recording, RecordingWriter
+from orderwire.messaging.recording import BATCH_SAMPLES, Recording, RecordingWriter
+from orderwire.recorder import outbound
+from orderwire.recorder.adapter import Adapter, Selection
 
 SMALL_QUEUES = """
 import runpy

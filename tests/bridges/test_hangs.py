@@ -19,17 +19,17 @@ from process_harness.systemd_unit import TEMPLATE, relocated, service_settings
 from process_state import is_running
 from view_cluster import until
 
-from orderwire.aio.monitoring import systemd
-from orderwire.bridges import refusals
-from orderwire.bridges.bridge import STOP_S
-from orderwire.bridges.dds import backlog, merge
 from orderwire.cli.bridge import supervision
-from orderwire.participant.participant import LINGER_S
-from orderwire.participant.persistent import endpoints
-from orderwire.recorder.ring import recorder
-from orderwire.recorder.spool.appender import WINDOWS_BYTES_MAX
-from orderwire.recorder.status import reporter
-from orderwire.recorder.upload import appender
+from orderwire.messaging.participant import LINGER_S
+from orderwire.messaging.persistent import endpoints
+from orderwire.net.monitoring import systemd
+from orderwire.recorder import refusals
+from orderwire.recorder.bridge import STOP_S
+from orderwire.recorder.dds import backlog, merge
+from orderwire.spool.appender import WINDOWS_BYTES_MAX
+from orderwire.spool.ring import recorder
+from orderwire.spool.status import reporter
+from orderwire.spool.upload import appender
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs glibc and systemd")
 

@@ -9,11 +9,11 @@ from confluent_kafka.admin import NewTopic
 from loopback import free_members
 
 from orderwire import Fifo, Participant, Persistent, Volatile
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.refusals import HELD_MESSAGES_MAX, TopicRefusal
-from orderwire.bridges.report import Report
-from orderwire.recorder.failures import Failure
+from orderwire.recorder.inbound import Inbound
+from orderwire.recorder.refusals import HELD_MESSAGES_MAX, TopicRefusal
+from orderwire.recorder.report import Report
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool.failures import Failure
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +94,7 @@ async def test_closing_a_channel_loses_no_waiting_message_and_leaves_no_writer(b
 
 @asynchronous
 async def test_a_warning_precedes_thousands_of_kafka_topics(brokers, monkeypatch, caplog):
-    monkeypatch.setattr("orderwire.bridges.inbound.KAFKA_TOPICS_WARNING", 3)
+    monkeypatch.setattr("orderwire.recorder.inbound.KAFKA_TOPICS_WARNING", 3)
     async with member(brokers) as ana:
         inbound = Inbound(ana, Fifo(), Persistent(), Report())
         for n in range(3):

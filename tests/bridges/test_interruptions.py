@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from orderwire.bridges import recording, report
-from orderwire.bridges.mqtt import server_queue
-from orderwire.kernel import NS_PER_S
-from orderwire.persistence.status.records import Drop, Page, RunHeartbeat
-from orderwire.persistence.status.runs import Run
-from orderwire.recorder.status import drops
+from orderwire.base import NS_PER_S
+from orderwire.recorder import recording, report
+from orderwire.recorder.mqtt import server_queue
+from orderwire.records.status.records import Drop, Page, RunHeartbeat
+from orderwire.records.status.runs import Run
+from orderwire.spool.status import drops
 
 PROBLEMS = "no_participants", "paused"
 STALLS = "disk", "log"

@@ -9,18 +9,18 @@ import pytest
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Persistent, Volatile
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges import black_box, inbound
-from orderwire.bridges.black_box import BlackBox, Triggers, TriggerState
-from orderwire.bridges.report import Report
-from orderwire.bridges.triggers.syntax import parse_condition
-from orderwire.incidents import latched, scan
-from orderwire.incidents.excerpt import ExcerptRequest, read_window
-from orderwire.persistence.bridged import DDS
-from orderwire.recorder.ring.ledger import read_ledger
-from orderwire.recorder.status import writers
-from orderwire.recorder.status.run import BridgeRole
-from orderwire.schemas import Schema
+from orderwire.recorder import black_box, inbound
+from orderwire.recorder.black_box import BlackBox, Triggers, TriggerState
+from orderwire.recorder.incidents import latched, scan
+from orderwire.recorder.incidents.excerpt import ExcerptRequest, read_window
+from orderwire.recorder.report import Report
+from orderwire.recorder.triggers.syntax import parse_condition
+from orderwire.records.bridged import DDS
+from orderwire.records.schemas import Schema
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool.ring.ledger import read_ledger
+from orderwire.spool.status import writers
+from orderwire.spool.status.run import BridgeRole
 
 
 @pytest.fixture(scope="module")

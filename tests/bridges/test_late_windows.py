@@ -8,13 +8,13 @@ from broker_harness.persistent_topics import consume
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Persistent, Schema
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.black_box import BlackBox, Triggers
-from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.report import Report
-from orderwire.bridges.triggers.syntax import parse_condition
-from orderwire.recorder.ring.windows import LINGER_NS
-from orderwire.recorder.status.run import BridgeRole
+from orderwire.recorder.black_box import BlackBox, Triggers
+from orderwire.recorder.inbound import Inbound
+from orderwire.recorder.report import Report
+from orderwire.recorder.triggers.syntax import parse_condition
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool.ring.windows import LINGER_NS
+from orderwire.spool.status.run import BridgeRole
 
 ALARM = Schema("site/msg/Alarm", "cdr", "ros2msg", b"int32 level")
 HASH = "RIHS01_" + "5a" * 32

@@ -25,11 +25,11 @@ from registry_harness import sparkplug
 from view_cluster import until
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, TransientLocal
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.mqtt.connection import KEEPALIVE_S, MqttConnection, MqttServer, Protocol
-from orderwire.chaos.processes import suspended
-from orderwire.persistence.names import kafka_name
+from orderwire.recorder.mqtt.connection import KEEPALIVE_S, MqttConnection, MqttServer, Protocol
+from orderwire.records.names import kafka_name
+from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
+from orderwire_lab.chaos.processes import suspended
 
 BOTH = pytest.mark.parametrize("protocol", ["5", "3.1.1"])
 

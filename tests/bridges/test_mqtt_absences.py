@@ -14,9 +14,9 @@ from broker_harness.status import source_when, states
 from paho.mqtt.publish import multiple
 from view_cluster import until
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.chaos.processes import suspended
 from orderwire.pipeline.account.window import AccountWindow
+from orderwire.server.broker import BrokerProcess
+from orderwire_lab.chaos.processes import suspended
 
 pytestmark = pytest.mark.needs("mosquitto")
 

@@ -11,12 +11,12 @@ from spool_harness.disk import volatile_disk
 from spool_harness.store import payloads_in
 
 from orderwire import Fifo, Participant, Persistent
-from orderwire.bridges.adapter import Selection
-from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.mqtt import adapter
-from orderwire.bridges.mqtt.connection import MqttServer, Protocol
-from orderwire.bridges.mqtt.packets import MqttMessage
-from orderwire.participant import participant as opening
+from orderwire.messaging import participant as opening
+from orderwire.recorder.adapter import Selection
+from orderwire.recorder.inbound import Inbound
+from orderwire.recorder.mqtt import adapter
+from orderwire.recorder.mqtt.connection import MqttServer, Protocol
+from orderwire.recorder.mqtt.packets import MqttMessage
 
 
 class ScriptedConnection:

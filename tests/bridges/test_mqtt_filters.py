@@ -4,8 +4,8 @@ import pytest
 from bridge_harness.mqtt_server import MockServer, bridged, eventually
 from broker_harness.persistent_topics import asynchronous
 
-from orderwire.bridges.mqtt.connection import Protocol
 from orderwire.cli.init.plant import EVERY_TOPIC
+from orderwire.recorder.mqtt.connection import Protocol
 
 CROSSING = ["plant/#", "+/status", "plant/+/temp"]
 

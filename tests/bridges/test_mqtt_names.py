@@ -8,8 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orderwire import Fifo, LocalProtocolError, Sample, Topic
-from orderwire.bridges.mqtt.echoes import Echoes
-from orderwire.bridges.mqtt.names import (
+from orderwire.cli.main import main
+from orderwire.recorder.mqtt.echoes import Echoes
+from orderwire.recorder.mqtt.names import (
     check_shared,
     filters_for,
     is_shortened,
@@ -18,9 +19,8 @@ from orderwire.bridges.mqtt.names import (
     pattern_of,
     to_mqtt,
 )
-from orderwire.bridges.mqtt.properties import headers_of, properties_of
-from orderwire.bridges.names import topic_name
-from orderwire.cli.main import main
+from orderwire.recorder.mqtt.properties import headers_of, properties_of
+from orderwire.recorder.names import topic_name
 
 LEVELS = st.lists(st.sampled_from([*"a *%$ü\u00a0", "20", "25", "%20"]), max_size=4).map("".join)
 

@@ -6,7 +6,7 @@ from collections import deque
 
 import pytest
 
-from orderwire.bridges.mqtt.pacing import Pacer
+from orderwire.recorder.mqtt.pacing import Pacer
 
 SECONDS, SYNC_S = 30, 0.002
 

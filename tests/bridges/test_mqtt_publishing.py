@@ -9,8 +9,8 @@ from broker_harness.persistent_topics import asynchronous
 from polling import NEVER_S
 
 from orderwire import Sample
-from orderwire.bridges.mqtt import adapter, publishing
-from orderwire.bridges.mqtt.connection import Protocol
+from orderwire.recorder.mqtt import adapter, publishing
+from orderwire.recorder.mqtt.connection import Protocol
 
 COMMANDS = [b"%d" % n for n in range(40)]
 

@@ -11,9 +11,9 @@ from paho.mqtt.publish import multiple
 from polling import DEADLINE_S
 from view_cluster import until
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.mqtt.sessions import MqttSessions
-from orderwire.chaos.processes import suspended
+from orderwire.recorder.mqtt.sessions import MqttSessions
+from orderwire.server.broker import BrokerProcess
+from orderwire_lab.chaos.processes import suspended
 
 pytestmark = pytest.mark.needs("mosquitto")
 

@@ -3,9 +3,9 @@
 import math
 import time
 
-from orderwire.bridges.mqtt import retained
-from orderwire.bridges.mqtt.packets import MqttMessage
-from orderwire.bridges.mqtt.retained import RetainedReplay, Values
+from orderwire.recorder.mqtt import retained
+from orderwire.recorder.mqtt.packets import MqttMessage
+from orderwire.recorder.mqtt.retained import RetainedReplay, Values
 
 VERSION_1 = b"orderwire-ret-1\n" + bytes.fromhex("99222c8b84d16c94f6fc42039fba3776")
 """The value `1` of the topic `a`, in the scope `plant`."""

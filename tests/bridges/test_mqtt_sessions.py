@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.bridges.adapter import Selection
-from orderwire.bridges.mqtt.copies import INDEX_BITS
-from orderwire.bridges.mqtt.names import filters_matching, matches
-from orderwire.bridges.mqtt.packets import MqttMessage, parse_publish
-from orderwire.bridges.mqtt.sessions import MqttSessions
-from orderwire.bridges.mqtt.subscription import MqttSubscription
-from orderwire.bridges.report import Report
+from orderwire.recorder.adapter import Selection
+from orderwire.recorder.mqtt.copies import INDEX_BITS
+from orderwire.recorder.mqtt.names import filters_matching, matches
+from orderwire.recorder.mqtt.packets import MqttMessage, parse_publish
+from orderwire.recorder.mqtt.sessions import MqttSessions
+from orderwire.recorder.mqtt.subscription import MqttSubscription
+from orderwire.recorder.report import Report
 
 
 @pytest.fixture

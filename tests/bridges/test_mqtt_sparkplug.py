@@ -7,12 +7,12 @@ import pytest
 from registry_harness.sparkplug import metric, payload
 from registry_harness.sparkplug_sessions import REORDERINGS, delayed, sessions, shuffled
 
-from orderwire.bridges.adapter import Selection
-from orderwire.bridges.mqtt.packets import MqttMessage
-from orderwire.bridges.mqtt.sparkplug import FILE, NodeSequences
-from orderwire.bridges.mqtt.subscription import MqttSubscription
-from orderwire.bridges.report import Report
-from orderwire.persistence.sparkplug import REORDER_S
+from orderwire.recorder.adapter import Selection
+from orderwire.recorder.mqtt.packets import MqttMessage
+from orderwire.recorder.mqtt.sparkplug import FILE, NodeSequences
+from orderwire.recorder.mqtt.subscription import MqttSubscription
+from orderwire.recorder.report import Report
+from orderwire.records.sparkplug import REORDER_S
 
 
 class Node:

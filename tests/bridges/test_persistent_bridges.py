@@ -17,14 +17,14 @@ from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import Fifo, Participant, Persistent, Topic, sync
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.adapter import Selection
-from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.report import Report
 from orderwire.cli.bridge.flow import BridgeFlow
 from orderwire.cli.bridge.running import _warn_of_download
 from orderwire.cli.bridge.spooling import default_spool
 from orderwire.cli.main import main
+from orderwire.recorder.adapter import Selection
+from orderwire.recorder.inbound import Inbound
+from orderwire.recorder.report import Report
+from orderwire.server.broker import BrokerProcess
 
 
 def readiness(bridge):

@@ -16,12 +16,12 @@ from snippets import snippets
 from view_cluster import until
 
 from orderwire import sync
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.mqtt.sessions import MqttSessions
-from orderwire.bridges.report import Report
 from orderwire.cli.bridge import running
 from orderwire.cli.bridge.spooling import default_spool
 from orderwire.cli.main import main
+from orderwire.recorder.mqtt.sessions import MqttSessions
+from orderwire.recorder.report import Report
+from orderwire.server.broker import BrokerProcess
 
 MANUAL = Path(__file__).parents[2] / "docs" / "operating" / "deployment.md"
 MQTT = "mqtt", "--url=mqtt://127.0.0.1:1"

@@ -9,13 +9,13 @@ from spool_harness.disk import volatile_disk
 from spool_harness.store import restore
 from view_cluster import until
 
-from orderwire.bridges.dds import known_topics
-from orderwire.bridges.dds.endpoints import Profile
-from orderwire.bridges.dds.progress import WriterProgress
-from orderwire.bridges.mqtt.packets import MqttMessage
-from orderwire.bridges.mqtt.sessions import MqttSessions
-from orderwire.bridges.mqtt.sparkplug import NodeSequences
-from orderwire.bridges.report import Report
+from orderwire.recorder.dds import known_topics
+from orderwire.recorder.dds.endpoints import Profile
+from orderwire.recorder.dds.progress import WriterProgress
+from orderwire.recorder.mqtt.packets import MqttMessage
+from orderwire.recorder.mqtt.sessions import MqttSessions
+from orderwire.recorder.mqtt.sparkplug import NodeSequences
+from orderwire.recorder.report import Report
 
 
 @pytest.fixture

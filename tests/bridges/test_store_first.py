@@ -25,15 +25,15 @@ from orderwire import (
     Volatile,
     sync,
 )
-from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.report import Report
-from orderwire.discovery.bootstrap import BootstrapServer
-from orderwire.discovery.settings import BootstrapSettings
-from orderwire.participant.domain import ChannelDomain
-from orderwire.participant.store_first import Recorder
+from orderwire.messaging.discovery.core.bootstrap import BootstrapServer
+from orderwire.messaging.discovery.core.settings import BootstrapSettings
+from orderwire.messaging.discovery.sockets.host import DiscoveryHost, monotonic_now
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
+from orderwire.messaging.domain import ChannelDomain
+from orderwire.messaging.store_first import Recorder
+from orderwire.recorder.inbound import Inbound
+from orderwire.recorder.report import Report
+from orderwire.server.broker import BrokerProcess
 
 COUNT, SIZE = 800, 50_000
 """More than the buffers between the bridge and a reader hold."""

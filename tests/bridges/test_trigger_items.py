@@ -7,15 +7,15 @@ import re
 import pytest
 from click.testing import CliRunner
 
-from orderwire.bridges.report import Report
-from orderwire.bridges.triggers import items, rules, waiting
-from orderwire.bridges.triggers.rules import ConditionRule, FilterRule
-from orderwire.bridges.triggers.syntax import parse_condition
-from orderwire.bridges.triggers.waiting import WaitingMessages
+from orderwire.base import NS_PER_S, LocalProtocolError
 from orderwire.cli.bridge import dds, mqtt
 from orderwire.cli.main import main
-from orderwire.kernel import NS_PER_S, LocalProtocolError
-from orderwire.schemas import Schema
+from orderwire.recorder.report import Report
+from orderwire.recorder.triggers import items, rules, waiting
+from orderwire.recorder.triggers.rules import ConditionRule, FilterRule
+from orderwire.recorder.triggers.syntax import parse_condition
+from orderwire.recorder.triggers.waiting import WaitingMessages
+from orderwire.records.schemas import Schema
 
 DIAGNOSTICS = Schema.from_ros2("diagnostic_msgs/msg/DiagnosticArray")
 GOALS = Schema.from_ros2("action_msgs/msg/GoalStatusArray")

@@ -6,13 +6,13 @@ import tracemalloc
 
 import pytest
 
-from orderwire.bridges.report import Report
-from orderwire.bridges.triggers import limits, rules
-from orderwire.bridges.triggers.limits import Storms, TriggerShares
-from orderwire.bridges.triggers.rules import ConditionRule, Firing, Trigger
-from orderwire.bridges.triggers.syntax import parse_condition
-from orderwire.kernel import LocalProtocolError
-from orderwire.schemas import Schema
+from orderwire.base import LocalProtocolError
+from orderwire.recorder.report import Report
+from orderwire.recorder.triggers import limits, rules
+from orderwire.recorder.triggers.limits import Storms, TriggerShares
+from orderwire.recorder.triggers.rules import ConditionRule, Firing, Trigger
+from orderwire.recorder.triggers.syntax import parse_condition
+from orderwire.records.schemas import Schema
 
 BOOL = Schema.from_ros2("std_msgs/msg/Bool")
 DIAGNOSTICS = Schema.from_ros2("diagnostic_msgs/msg/DiagnosticArray")

@@ -48,7 +48,7 @@ from released import digest, finish, login, remove_logs, results, run, serving, 
 import orderwire
 from orderwire import Fifo, Participant, Persistent, Position, Topic, sync
 from orderwire.cli.main import main
-from orderwire.participant.recording import Recording
+from orderwire.messaging.recording import Recording
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.trace.publish import TopicSink
 from orderwire.trace.reader import read_trace, write_trace

@@ -17,8 +17,8 @@ from broker_harness.lost_markers import damage, stored_batches
 from confluent_kafka import Consumer, TopicPartition
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.log import DiskStorage
+from orderwire.server.broker import BrokerProcess
 
 
 def write_transactions(address, topic):

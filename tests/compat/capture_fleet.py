@@ -18,9 +18,9 @@ from view_cluster import until
 
 from orderwire import Schema
 from orderwire.cli.main import main
-from orderwire.persistence.status.records import Drop
 from orderwire.pipeline import Lake
-from orderwire.schemas.verification import definition_hash
+from orderwire.records.schemas.verification import definition_hash
+from orderwire.records.status.records import Drop
 
 
 def account(folder):

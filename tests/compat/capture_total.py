@@ -11,7 +11,7 @@ from service_harness.voter_groups import VOTERS, people
 from view_cluster import QUICK
 
 from orderwire import Position
-from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 
 def voters(folder):

@@ -15,13 +15,13 @@ from confluent_kafka import Consumer, TopicPartition
 from msgspec.structs import replace
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.storage.repair import Decisions, repair_directory
 from orderwire.broker.log import DiskStorage
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.storage.repair import Decisions, repair_directory
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.offset_fetch import OffsetFetchRequest
+from orderwire.server.broker import BrokerProcess
 
 
 def unpack(release, folder):

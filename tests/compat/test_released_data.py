@@ -38,13 +38,13 @@ from orderwire import (
     Topic,
     sync,
 )
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.net.identity import Identity
-from orderwire.aio.security.authority import Authority
-from orderwire.bags.playback import open_bag
 from orderwire.cli.shell.mcap_files import topic_of
-from orderwire.participant.recording import Recording
+from orderwire.messaging.recording import Recording
+from orderwire.net.identity import Identity
+from orderwire.net.security.authority import Authority
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.records.bags.playback import open_bag
+from orderwire.server.broker import BrokerProcess
 from orderwire.trace.reader import read_trace
 
 LATER_RELEASES = released.RELEASES[1:]

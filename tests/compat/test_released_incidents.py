@@ -14,11 +14,11 @@ from release_harness import black_box, fleet
 from released import digest, expected, releases_with, run, run_inline, stored_records, unpack
 
 from orderwire import sync
-from orderwire.aio.storage.restores import file_identity, read_uptime
-from orderwire.persistence.node_graph import decode_graph
-from orderwire.persistence.records import decode_header, series_of
+from orderwire.broker.storage.restores import file_identity, read_uptime
 from orderwire.pipeline import Lake, find_gaps
 from orderwire.pipeline.account.lakes import combined, table_reports
+from orderwire.records.node_graph import decode_graph
+from orderwire.records.records import decode_header, series_of
 
 
 @pytest.mark.needs("root")

@@ -21,8 +21,8 @@ from service_harness.voter_groups import people
 from view_cluster import QUICK
 
 from orderwire import Position
-from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.kernel.file_identity import file_identity
+from orderwire.base.file_identity import file_identity
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 pytestmark = pytest.mark.network
 LEDGER = persistent("ledger", SOLE_VOTER, retention_ms=-1)

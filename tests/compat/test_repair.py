@@ -18,11 +18,11 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from polling import DEADLINE_S
 from public_interface import json_keys
 
-from orderwire.aio.child_process import reap, spawn
-from orderwire.aio.storage.files import read_record
-from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.broker.replication.settings import Mode
+from orderwire.broker.storage.files import read_record
 from orderwire.cli import log
+from orderwire.net.child_process import reap, spawn
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 COUNT = 20
 

@@ -12,7 +12,7 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Fifo, LocalProtocolError, Overflow, Participant, Topic
-from orderwire.aio.net.clock import GroupClock
+from orderwire.net.clock import GroupClock
 
 pytestmark = pytest.mark.network
 

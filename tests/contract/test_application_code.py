@@ -50,7 +50,7 @@ assert records.read_nowait() is None
 
 def test_records_that_a_stuck_handler_misses_are_counted():
     run_program("""
-from orderwire.participant.process import dispatcher
+from orderwire.messaging.process import dispatcher
 dispatcher.CALLS_MAX, seen = 10, queue.SimpleQueue()
 handler = logging.Handler()
 handler.emit = lambda record: seen.put(record.getMessage())

@@ -9,9 +9,9 @@ from click.testing import CliRunner
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Topic, TransientLocal
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 from orderwire.cli.shell import names
+from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.network

@@ -11,11 +11,11 @@ from polling import DEADLINE_S, Poller
 from simulated_network import Link, simulate
 
 from orderwire import DeltaCausal, Fifo, Participant, Published, Topic, Trace, Unordered
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.net.impairment import Impairment
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import open_source
-from orderwire.verify.verdict import Verdict
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import open_source
+from orderwire.audit.verdict import Verdict
+from orderwire.net.clock import GroupClock
+from orderwire.net.impairment import Impairment
 
 pytestmark = pytest.mark.network
 

@@ -25,8 +25,8 @@ from orderwire import (
     Topic,
     Unordered,
 )
-from orderwire.kernel import ProcessId
-from orderwire.ordering.catalog import ALGORITHMS
+from orderwire.base import ProcessId
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.participant import DATA_BYTES_MAX
 
 pytestmark = pytest.mark.network

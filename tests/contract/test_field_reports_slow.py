@@ -27,8 +27,8 @@ from orderwire import (
     Sample,
     Topic,
 )
-from orderwire.kernel import ProcessId
-from orderwire.participant.drops import COPIES_DROPPED, SAMPLES_DROPPED
+from orderwire.base import ProcessId
+from orderwire.messaging.drops import COPIES_DROPPED, SAMPLES_DROPPED
 
 pytestmark = pytest.mark.network
 

@@ -16,7 +16,7 @@ ENDINGS = (
     lambda: signal.raise_signal(signal.SIGINT),
     lambda: signal.raise_signal(signal.SIGTERM),
 )
-from orderwire.participant import participant
+from orderwire.messaging import participant
 participant.LINGER_S = Participant.close.__kwdefaults__["linger_s"] = DEADLINE_S
 
 def blocking(end):
@@ -52,7 +52,7 @@ for run, endings in (
 
 def test_a_second_ctrl_c_ends_the_linger_and_reports_it():
     done = run_program("""
-from orderwire.participant import participant
+from orderwire.messaging import participant
 participant.LINGER_S = Participant.close.__kwdefaults__["linger_s"] = 3_600
 ben.reader("t", order=Fifo())
 
@@ -107,7 +107,7 @@ assert closes == ["began", "began", "returned", "returned"]
 
 
 STRESS = """
-from orderwire.participant.process import exits
+from orderwire.messaging.process import exits
 LIBRARY = os.path.dirname(orderwire.__file__)
 rng = random.Random(SEED)
 received, returned, handled, armed = [], {b"m": [], b"h": []}, [0], [False]

@@ -30,7 +30,7 @@ from orderwire import (
     Unordered,
     Writer,
 )
-from orderwire.kernel import ProcessId
+from orderwire.base import ProcessId
 
 pytestmark = [pytest.mark.network, pytest.mark.serial]
 

@@ -5,7 +5,7 @@ import resource
 from contextlib import ExitStack
 from pathlib import Path
 
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 
 
 def test_broker_starts_with_descriptors_beyond_the_range_of_select(tmp_path: Path) -> None:

@@ -27,15 +27,15 @@ from orderwire import (
     Topic,
     Trace,
 )
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.verdict import Verdict
+from orderwire.base import NS_PER_S, ms
 from orderwire.cli.main import main
-from orderwire.kernel import NS_PER_S, ms
-from orderwire.participant.lifetimes import delivered_within_ns
-from orderwire.participant.recording import Recording, RecordingWriter
+from orderwire.messaging.lifetimes import delivered_within_ns
+from orderwire.messaging.recording import Recording, RecordingWriter
 from orderwire.trace import events_from_table, read_trace
 from orderwire.trace.events import EventKind
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.verdict import Verdict
 
 pytestmark = pytest.mark.network
 

@@ -18,8 +18,8 @@ from polling import DEADLINE_S
 from orderwire import DeltaCausal, Dropped, Order
 from orderwire.cli.main import main
 from orderwire.cli.options.joining import Joining, joins_group, tell_drop
-from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.participant.recording import Recording, RecordingError
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
+from orderwire.messaging.recording import Recording, RecordingError
 
 pytestmark = pytest.mark.network
 

@@ -27,16 +27,16 @@ from orderwire import (
     Trace,
     Unordered,
 )
-from orderwire.aio.pubsub.binding import EndpointSettings
-from orderwire.ordering.pdu import Delivered
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.verdict import Verdict
+from orderwire.messaging.causal.core.pdu import Delivered
+from orderwire.messaging.drops import LOOK_PAUSE_S
+from orderwire.messaging.transport.binding import EndpointSettings
 from orderwire.participant import DATA_BYTES_MAX
-from orderwire.participant.drops import LOOK_PAUSE_S
-from orderwire.research.sim.causal.replay import replay_inputs
 from orderwire.trace import MemorySink, events_from_table, read_trace
 from orderwire.trace.events import EventKind
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.sim.causal.replay import replay_inputs
 
 pytestmark = pytest.mark.network
 

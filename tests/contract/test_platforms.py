@@ -14,8 +14,8 @@ from broker_harness.cluster_client import Acked, read_all
 from certificates import Authority
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.net.datagram import datagram_bytes, open_socket
+from orderwire.net.datagram import datagram_bytes, open_socket
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.network
 

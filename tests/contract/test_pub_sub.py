@@ -22,11 +22,11 @@ from orderwire import (
     TransientLocal,
     Unordered,
 )
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 from orderwire.cli.participant import SamplePrinter
-from orderwire.participant.discovery.adoption import order_from_key
-from orderwire.participant.recording import Recording
+from orderwire.messaging.discovery.adoption import order_from_key
+from orderwire.messaging.recording import Recording
+from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.network

@@ -13,8 +13,8 @@ from polling import DEADLINE_S
 
 from orderwire import Fifo, Sample, Topic, Unordered
 from orderwire.cli.main import main
-from orderwire.participant.discovery import discovering
-from orderwire.participant.recording import Recording, RecordingWriter
+from orderwire.messaging.discovery import discovering
+from orderwire.messaging.recording import Recording, RecordingWriter
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.network

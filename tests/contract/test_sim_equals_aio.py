@@ -36,10 +36,9 @@ from orderwire import (
     Unordered,
     Writer,
 )
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.pubsub.endpoint import Endpoint
-from orderwire.aio.pubsub.host import ChannelHost
-from orderwire.kernel import (
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.base import (
     InputsHeader,
     Instant,
     ProcessId,
@@ -52,15 +51,16 @@ from orderwire.kernel import (
     us,
     write_input,
 )
-from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.ordering.pdu import Delivered, Discarded, Multicast, OrderingCommand
-from orderwire.research.sim.causal.run import simulate
-from orderwire.research.sim.causal.scenario import LivenessPhase, Scenario, ScriptedSend, Workload
-from orderwire.research.sim.engine.delays import Constant
-from orderwire.research.sim.engine.network import LinkDelay, NetworkSettings
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.pdu import Delivered, Discarded, Multicast, OrderingCommand
+from orderwire.messaging.transport.endpoint import Endpoint
+from orderwire.messaging.transport.host import ChannelHost
+from orderwire.net.clock import GroupClock
 from orderwire.trace import MemorySink
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
+from orderwire_lab.sim.causal.run import simulate
+from orderwire_lab.sim.causal.scenario import LivenessPhase, Scenario, ScriptedSend, Workload
+from orderwire_lab.sim.engine.delays import Constant
+from orderwire_lab.sim.engine.network import LinkDelay, NetworkSettings
 
 pytestmark = pytest.mark.network
 

@@ -17,10 +17,10 @@ from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import Fifo, SelectiveTotal, Topic
-from orderwire.aio.discovery.local import local_deployment, registered_deployment
-from orderwire.aio.launch import service
 from orderwire.cli.main import main
 from orderwire.cli.options.address import source_argument
+from orderwire.messaging.discovery.sockets.local import local_deployment, registered_deployment
+from orderwire.server import service
 from orderwire.sync import Participant
 
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from broker_harness.sealed_topic import leave_sealed_topic
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.cluster import ClusterProcess
 
 ALONE = "alone"
 IN_A_CLUSTER = {

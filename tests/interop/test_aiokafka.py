@@ -11,7 +11,7 @@ from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from broker_harness.sealed_topic import TOPIC, VALUES
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 
 
 def run(work: Any) -> None:

@@ -18,13 +18,13 @@ from confluent_kafka import (
 from confluent_kafka.admin import AdminClient, NewTopic
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.heartbeat import HeartbeatRequest
 from orderwire.kafka.generated.join_group import JoinGroupRequest, JoinGroupRequestProtocol
 from orderwire.kafka.generated.offset_fetch import OffsetFetchRequest
 from orderwire.kafka.generated.sync_group import SyncGroupRequest, SyncGroupRequestAssignment
+from orderwire.server.broker import BrokerProcess
 
 
 class Load:

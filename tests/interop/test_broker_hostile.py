@@ -11,7 +11,6 @@ from broker_harness.kafka_raw import RawClient
 from confluent_kafka import Producer
 from polling import DEADLINE_S, NEVER_S
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kafka.apis import APIS, ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.api_versions import ApiVersionsRequest
@@ -29,6 +28,7 @@ from orderwire.kafka.generated.produce import (
     TopicProduceData,
 )
 from orderwire.kafka.generated.sasl_handshake import SaslHandshakeRequest
+from orderwire.server.broker import BrokerProcess
 
 LIMITS = {
     "request_bytes_max": 4 << 20,

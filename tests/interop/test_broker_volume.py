@@ -11,11 +11,11 @@ from broker_harness.kafka_raw import RawClient
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.api_versions import ApiVersionsRequest
 from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.server.broker import BrokerProcess
 
 MESSAGE_BYTES = 500_000
 MESSAGES = 240

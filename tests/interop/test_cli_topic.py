@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
+from orderwire.server.broker import BrokerProcess
 
 
 def call(broker: BrokerProcess, *order: str) -> Result:

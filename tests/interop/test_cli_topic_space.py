@@ -9,8 +9,8 @@ from kafka.admin import ConfigResource, ConfigResourceType, KafkaAdminClient
 from polling import DEADLINE_S
 from view_cluster import until
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
+from orderwire.server.broker import BrokerProcess
 
 TIME_MS = 1_700_000_000_000
 

@@ -15,11 +15,11 @@ from confluent_kafka import admin as kafka
 from kazoo.client import KazooClient
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.cluster import command
+from orderwire.net.zookeeper.server import managed_zookeeper
+from orderwire.server.broker import BrokerDidNotStart, BrokerProcess
+from orderwire.server.cluster import ClusterProcess
 
 
 @pytest.fixture(scope="module")

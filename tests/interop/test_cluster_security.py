@@ -25,14 +25,14 @@ from confluent_kafka.admin import (
 )
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.cluster.status import ask_status
-from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.aio.net.tls import Credentials
-from orderwire.aio.zookeeper.client import ZookeeperClient
+from orderwire.base import OrderwireError
+from orderwire.broker.cluster.status import ask_status
 from orderwire.broker.coordination.layout import USERS
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
-from orderwire.kernel import OrderwireError
+from orderwire.net.tls import Credentials
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.server.cluster import ClusterProcess
 
 MECHANISM = "SCRAM-SHA-256"
 

@@ -28,9 +28,9 @@ from confluent_kafka.admin import (
 )
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.server.broker import BrokerProcess
 
 CODECS = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
 

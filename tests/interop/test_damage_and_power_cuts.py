@@ -19,10 +19,10 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from polling import DEADLINE_S
 from sweeps import swept
 
-from orderwire.aio.cluster.status import ask_status
-from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.broker.cluster.status import ask_status
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.wire.batch import walk
+from orderwire.server.cluster import ClusterProcess
 
 pytestmark = pytest.mark.network
 

@@ -55,11 +55,11 @@ from confluent_kafka.admin import AdminClient
 from polling import DEADLINE_S
 from sweeps import swept
 
-from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.audit.replicated.audit import HistoryReport, audit_table
+from orderwire.audit.replicated.history import table_of
+from orderwire.audit.verdict import Verdict
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.wire.records import KafkaRecord, build_batch
-from orderwire.chaos.faults import FAULTS
-from orderwire.chaos.run import TOPIC, ChaosResult, ChaosSettings
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.produce import (
     PartitionProduceData,
@@ -67,9 +67,9 @@ from orderwire.kafka.generated.produce import (
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.verify.replicated.audit import HistoryReport, audit_table
-from orderwire.verify.replicated.history import table_of
-from orderwire.verify.verdict import Verdict
+from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.faults import FAULTS
+from orderwire_lab.chaos.run import TOPIC, ChaosResult, ChaosSettings
 
 pytestmark = pytest.mark.network
 EVERY_MODE = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)

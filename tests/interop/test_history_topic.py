@@ -11,15 +11,8 @@ from click.testing import CliRunner
 from confluent_kafka import Consumer, Producer, TopicPartition
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.aio.server.history_options import HISTORY_TOPIC
-from orderwire.broker.replication.settings import Mode
-from orderwire.cli.main import main
-from orderwire.pipeline.analysis.audit.replication_source import read_histories
-from orderwire.trace.errors import TraceError
-from orderwire.trace.kafka_batches import batches_of
-from orderwire.verify.replicated.history import by_partition, parts_from, write_history
-from orderwire.verify.replicated.invariants import (
+from orderwire.audit.replicated.history import by_partition, parts_from, write_history
+from orderwire.audit.replicated.invariants import (
     Acknowledged,
     CommitEvent,
     DeliveryEvent,
@@ -28,6 +21,13 @@ from orderwire.verify.replicated.invariants import (
     Held,
     Requested,
 )
+from orderwire.broker.replication.settings import Mode
+from orderwire.broker.server.history_options import HISTORY_TOPIC
+from orderwire.cli.main import main
+from orderwire.pipeline.analysis.audit.replication_source import read_histories
+from orderwire.server.cluster import ClusterProcess
+from orderwire.trace.errors import TraceError
+from orderwire.trace.kafka_batches import batches_of
 
 pytestmark = pytest.mark.network
 

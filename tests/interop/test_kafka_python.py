@@ -14,7 +14,7 @@ from kafka.admin import ConfigResource, ConfigResourceType
 from kafka.errors import TopicAlreadyExistsError
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 
 # Each client is closed whatever happens: one that stays open calls a broker that is gone for ever,
 # leaves a socket behind each time, and fails other tests.

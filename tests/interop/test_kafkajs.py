@@ -11,7 +11,7 @@ from broker_harness.sealed_topic import TOPIC, VALUES
 from isolation import exclusive, host_network
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.needs("node")
 

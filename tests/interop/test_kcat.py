@@ -9,9 +9,9 @@ from broker_harness.kafka_raw import RawClient
 from broker_harness.sealed_topic import TOPIC, VALUES
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.needs("kcat")
 

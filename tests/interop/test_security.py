@@ -32,8 +32,8 @@ from confluent_kafka.admin import (
 from kafka import KafkaConsumer, KafkaProducer
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
+from orderwire.server.broker import BrokerProcess
 
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 TOPIC = "guarded"

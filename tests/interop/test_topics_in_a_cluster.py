@@ -27,11 +27,11 @@ from kafka import KafkaConsumer
 from kafka import TopicPartition as OtherPartition
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.fetch import FetchPartition, FetchRequest, FetchTopic
+from orderwire.server.cluster import ClusterProcess
 
 pytestmark = pytest.mark.network
 EVERY_MODE = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)

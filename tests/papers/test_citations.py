@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.verify.logs.report import TITLES as LOG_TITLES
-from orderwire.verify.replicated.audit import TITLES as REPLICATION_TITLES
-from orderwire.verify.replicated.visibility import TITLES as VISIBILITY_TITLES
-from orderwire.verify.report import TITLES
+from orderwire.audit.logs.report import TITLES as LOG_TITLES
+from orderwire.audit.replicated.audit import TITLES as REPLICATION_TITLES
+from orderwire.audit.replicated.visibility import TITLES as VISIBILITY_TITLES
+from orderwire.audit.report import TITLES
 
 DOCS = Path(__file__).parents[2] / "docs"
 

@@ -7,14 +7,14 @@ import pytest
 from mutants.broken_twins import IgnoresEpsilon, Mutant, PrintedLiteral
 from protocol_harness.judging import broken
 
-from orderwire.kernel import Instant, ProcessId, Send, destinations
-from orderwire.ordering.catalog import ALGORITHMS, Algorithm, OrderingSettings
-from orderwire.ordering.jang_delta import JangDelta
-from orderwire.ordering.jang_delta_codec import JangDeltaCodec, JangDeltaPdu
-from orderwire.ordering.pdu import Delivered, Multicast
-from orderwire.research.sim.causal.schedule import ReplayedSchedule, Schedule, ScheduledSend, replay
-from orderwire.research.sim.vectors import check_paths
-from orderwire.verify.oracles.history import rebuild
+from orderwire.base import Instant, ProcessId, Send, destinations
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm, OrderingSettings
+from orderwire.messaging.causal.core.jang_delta import JangDelta
+from orderwire.messaging.causal.core.jang_delta_codec import JangDeltaCodec, JangDeltaPdu
+from orderwire.messaging.causal.core.pdu import Delivered, Multicast
+from orderwire_lab.oracles.history import rebuild
+from orderwire_lab.sim.causal.schedule import ReplayedSchedule, Schedule, ScheduledSend, replay
+from orderwire_lab.sim.vectors import check_paths
 
 JANG = ALGORITHMS["jang-delta"]
 VECTORS = Path(__file__).parents[1] / "vectors" / "causal"

@@ -12,20 +12,20 @@ from mutants.broken_twins import AnyCodec
 from protocol_harness.drawn_schedules import draw_schedule
 from protocol_harness.judging import broken
 
-from orderwire.kernel import Indicate, Instant, ProcessId, members_of
-from orderwire.ordering.bounded_jang_codec import NO_FLOOR
-from orderwire.ordering.catalog import ALGORITHMS, Algorithm, OrderingSettings
-from orderwire.ordering.pdu import Delivered
-from orderwire.research.baselines.causal.fixed_delay import FixedDelay
-from orderwire.research.sim.causal.schedule import ReplayedSchedule, Schedule, ScheduledSend, replay
-from orderwire.research.sim.causal.vectors import read_scenario, schedule_of
-from orderwire.research.sim.vectors import check_paths
-from orderwire.verify.oracles.causal import (
+from orderwire.base import Indicate, Instant, ProcessId, members_of
+from orderwire.messaging.causal.baselines.fixed_delay import FixedDelay
+from orderwire.messaging.causal.core.bounded_jang_codec import NO_FLOOR
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm, OrderingSettings
+from orderwire.messaging.causal.core.pdu import Delivered
+from orderwire_lab.oracles.causal import (
     check_causal_order,
     check_delta_causal_order,
     violating_pairs,
 )
-from orderwire.verify.oracles.history import rebuild
+from orderwire_lab.oracles.history import rebuild
+from orderwire_lab.sim.causal.schedule import ReplayedSchedule, Schedule, ScheduledSend, replay
+from orderwire_lab.sim.causal.vectors import read_scenario, schedule_of
+from orderwire_lab.sim.vectors import check_paths
 
 VECTORS = Path(__file__).parents[1] / "vectors" / "causal"
 DELTA = 20

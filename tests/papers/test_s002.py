@@ -19,18 +19,25 @@ from protocol_harness.discovery_runs import (
     start_all,
 )
 
-from orderwire.discovery.messages import Heartbeat, Join, JoinAck, Leave, MapRecord, Update
-from orderwire.discovery.ring import (
+from orderwire.base import stream
+from orderwire.messaging.discovery.core.messages import (
+    Heartbeat,
+    Join,
+    JoinAck,
+    Leave,
+    MapRecord,
+    Update,
+)
+from orderwire.messaging.discovery.core.ring import (
     RangePolicy,
     broadcast_tree,
     count_between,
     own_targets,
     successor_rows,
 )
-from orderwire.kernel import stream
-from orderwire.research.sim.discovery.script import read_script
-from orderwire.research.sim.discovery.script_run import ScriptRun
-from orderwire.research.sim.discovery.world import DiscoveryWorld
+from orderwire_lab.sim.discovery.script import read_script
+from orderwire_lab.sim.discovery.script_run import ScriptRun
+from orderwire_lab.sim.discovery.world import DiscoveryWorld
 
 FIG_3 = (0, 1, 2, 3, 5, 6, 7)
 SIXTEEN = range(16)

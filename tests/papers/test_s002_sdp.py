@@ -12,11 +12,11 @@ import msgspec
 import pytest
 from sweeps import swept
 
-from orderwire.kernel import ms
-from orderwire.research.baselines.discovery.sdp_settings import MODERN, PAPER, SdpSettings
-from orderwire.research.sim.discovery.population import TopicPopulation, case, uniform
-from orderwire.research.sim.discovery.sdp_run import SdpResult, SdpScenario, run_sdp
-from orderwire.research.sim.switched.lan import LanSettings
+from orderwire.base import ms
+from orderwire_lab.baselines.discovery.sdp_settings import MODERN, PAPER, SdpSettings
+from orderwire_lab.sim.discovery.population import TopicPopulation, case, uniform
+from orderwire_lab.sim.discovery.sdp_run import SdpResult, SdpScenario, run_sdp
+from orderwire_lab.sim.switched.lan import LanSettings
 
 S = ms(1_000)
 

@@ -5,15 +5,15 @@ from typing import ClassVar
 
 import pytest
 
-from orderwire.ordering.total.pdu import Record
-from orderwire.ordering.total.receipt import Place, Receipt
-from orderwire.ordering.total.tachikawa_st import TachikawaST
-from orderwire.research.baselines.total.catalog import algorithm
-from orderwire.research.lab.experiment import experiments, find_experiment
-from orderwire.research.lab.total_order_config import TotalOrderConfig
-from orderwire.research.sim.total.costs import Load, measure
-from orderwire.research.sim.total.formulas import repeated_share, sorted_share
-from orderwire.research.sim.total.window import WindowShares, measure_windows
+from orderwire.messaging.total.core.pdu import Record
+from orderwire.messaging.total.core.receipt import Place, Receipt
+from orderwire.messaging.total.core.tachikawa_st import TachikawaST
+from orderwire_lab.baselines.total.catalog import algorithm
+from orderwire_lab.experiments.experiment import experiments, find_experiment
+from orderwire_lab.experiments.total_order_config import TotalOrderConfig
+from orderwire_lab.sim.total.costs import Load, measure
+from orderwire_lab.sim.total.formulas import repeated_share, sorted_share
+from orderwire_lab.sim.total.window import WindowShares, measure_windows
 
 FIGURE_8 = {
     # d/n, f: U/L as printed, corrected, of windows by the cut and by a line for each source

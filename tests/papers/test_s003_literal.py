@@ -3,10 +3,10 @@
 import pytest
 from mutants.selective_total_mutants import NoHeld, OwnOrder
 
-from orderwire.ordering.total.tachikawa_st import TachikawaST
-from orderwire.research.sim.total.paper_selective_total import Pak, PaperGroup, Step4
-from orderwire.research.sim.total.vectors import ScriptConfig, ScriptStep, TotalScript
-from orderwire.verify.oracles.selective_total import Logs
+from orderwire.messaging.total.core.tachikawa_st import TachikawaST
+from orderwire_lab.oracles.selective_total import Logs
+from orderwire_lab.sim.total.paper_selective_total import Pak, PaperGroup, Step4
+from orderwire_lab.sim.total.vectors import ScriptConfig, ScriptStep, TotalScript
 
 
 def logs_of(group: PaperGroup) -> Logs[str]:

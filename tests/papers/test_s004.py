@@ -4,8 +4,8 @@ from itertools import product
 
 import pytest
 
-from orderwire.kernel.errors import LocalProtocolError
-from orderwire.research.lab.models.s004 import (
+from orderwire.base.errors import LocalProtocolError
+from orderwire_lab.experiments.models.s004 import (
     active_active_cost,
     active_standby_cost,
     claimed_end_to_end,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from orderwire.research.sim.engine.explore import follow
-from orderwire.research.sim.replication.paper_active_active import (
+from orderwire_lab.sim.engine.explore import follow
+from orderwire_lab.sim.replication.paper_active_active import (
     V1,
     V2,
     V3,

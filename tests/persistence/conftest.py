@@ -7,7 +7,7 @@ import pytest
 from apache_kafka import running_kafka
 from broker_harness.voters_log import VotersLog
 
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 
 
 @pytest.fixture(scope="module")

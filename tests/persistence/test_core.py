@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from orderwire import Persistent
-from orderwire.persistence.entries import Entry, MergeLimits
-from orderwire.persistence.epochs import Epochs, EpochVerdict
-from orderwire.persistence.marks import decode_log, decode_marks, encode_marks
-from orderwire.persistence.merge import Merge
-from orderwire.persistence.names import kafka_name, topic_name
-from orderwire.persistence.past import Past
-from orderwire.persistence.records import Cause, decode_header, decode_header_cached, encode_header
+from orderwire.records.entries import Entry, MergeLimits
+from orderwire.records.epochs import Epochs, EpochVerdict
+from orderwire.records.marks import decode_log, decode_marks, encode_marks
+from orderwire.records.merge import Merge
+from orderwire.records.names import kafka_name, topic_name
+from orderwire.records.past import Past
+from orderwire.records.records import Cause, decode_header, decode_header_cached, encode_header
 
 STORED = json.loads((Path(__file__).parent / "format-1.json").read_bytes())
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.persistence.entries import Entry, MergeLimits
-from orderwire.persistence.merge import Merge
-from orderwire.persistence.records import (
+from orderwire.records.entries import Entry, MergeLimits
+from orderwire.records.merge import Merge
+from orderwire.records.records import (
     Cause,
     correction_of,
     decode_header,

@@ -22,10 +22,10 @@ from discovered import until
 from polling import DEADLINE_S
 
 from orderwire import Participant, PersistenceError, Position
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.participant.persistent.fetching import Fetcher
-from orderwire.persistence.names import ALIASES_TOPIC
-from orderwire.persistence.records import HEADER, RecordHeader, encode_header
+from orderwire.messaging.persistent.fetching import Fetcher
+from orderwire.records.names import ALIASES_TOPIC
+from orderwire.records.records import HEADER, RecordHeader, encode_header
+from orderwire.server.broker import BrokerProcess
 
 SIZE = 10
 CORRUPT = {

@@ -31,7 +31,7 @@ from orderwire import (
     Unordered,
     Volatile,
 )
-from orderwire.participant.drops import DropWatch
+from orderwire.messaging.drops import DropWatch
 
 ORDERS = {
     "unordered": Unordered(),
@@ -58,8 +58,8 @@ every_writer = pytest.mark.parametrize(
 @pytest.fixture(autouse=True)
 def _slow_polling(monkeypatch):
     """Polling would take most of the real time of a simulated outage."""
-    monkeypatch.setattr("orderwire.participant.persistent.reader.POLL_MAX_S", 0.5)
-    monkeypatch.setattr("orderwire.participant.drops.LOOK_PAUSE_S", 1.0)
+    monkeypatch.setattr("orderwire.messaging.persistent.reader.POLL_MAX_S", 0.5)
+    monkeypatch.setattr("orderwire.messaging.drops.LOOK_PAUSE_S", 1.0)
 
 
 async def with_log(awaitable):

@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.serialization import pkcs12
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.net.kafka_connection import KafkaRequestError, LoginRefusedError
-from orderwire.aio.net.kafka_groups import GroupClient, GroupOffset
-from orderwire.aio.security.authority import Authority
+from orderwire.kafka.clients.connection import KafkaRequestError, LoginRefusedError
+from orderwire.kafka.clients.groups import GroupClient, GroupOffset
+from orderwire.net.security.authority import Authority
 
 pytestmark = pytest.mark.needs("maven")
 MODULES = "org.apache.kafka.common.security"

@@ -12,7 +12,7 @@ from confluent_kafka.admin import NewTopic
 from polling import DEADLINE_S
 
 import orderwire
-from orderwire.aio.net.kafka_reader import NO_END, WHOLE, KafkaReader, key_of
+from orderwire.kafka.clients.reader import NO_END, WHOLE, KafkaReader, key_of
 
 
 def test_only_two_product_modules_assign_partitions():

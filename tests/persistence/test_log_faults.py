@@ -35,9 +35,9 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Participant, PersistenceError, Position, sync
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.persistence.marks import encode_marks
+from orderwire.records.marks import encode_marks
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.cluster import ClusterProcess
 
 REFUSING = [("cleanup.policy", "compact"), ("max.message.bytes", "100000")]
 

@@ -38,16 +38,16 @@ from orderwire import (
     Persistent,
     Position,
 )
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.persistence.records import (
+from orderwire.records.records import (
     HEADER,
     SpreadHeader,
     StreamSpread,
     decode_header,
     encode_header,
 )
-from orderwire.recorder.upload import appender
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.cluster import ClusterProcess
+from orderwire.spool.upload import appender
 
 SET = AlterConfigOpType.SET
 STORED = json.loads((Path(__file__).parent / "format-3.json").read_text())

@@ -45,18 +45,18 @@ from orderwire import (
     Topic,
     sync,
 )
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.kernel.errors import TopicRecreatedError
-from orderwire.participant.persistent import endpoints, tail
-from orderwire.participant.persistent.reader import yield_while_busy
-from orderwire.persistence.entries import MergeLimits
-from orderwire.persistence.records import (
+from orderwire.base.errors import TopicRecreatedError
+from orderwire.messaging.persistent import endpoints, tail
+from orderwire.messaging.persistent.reader import yield_while_busy
+from orderwire.records.entries import MergeLimits
+from orderwire.records.records import (
     HEADER,
     decode_header,
 )
-from orderwire.persistence.schemas import LogSchemas
-from orderwire.recorder.failures import AppendDeniedError, LoginRejectedError
-from orderwire.recorder.upload import appender
+from orderwire.records.schema_topic import LogSchemas
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool.failures import AppendDeniedError, LoginRejectedError
+from orderwire.spool.upload import appender
 
 
 @asynchronous
@@ -595,7 +595,7 @@ async def test_a_replay_yields_to_a_busy_loop_for_a_limited_time(backlog, left):
 async def test_a_reader_far_behind_ignores_live_samples_until_it_has_caught_up(
     orderwire_broker, name, monkeypatch
 ):
-    monkeypatch.setattr("orderwire.persistence.merge.BEHIND_RECORDS", 50)
+    monkeypatch.setattr("orderwire.records.merge.BEHIND_RECORDS", 50)
     topic = persistent(name)
     async with Participant("ana", brokers=orderwire_broker) as ana:
         writer = ana.writer(topic)

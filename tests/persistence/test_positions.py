@@ -31,12 +31,12 @@ from discovered import until
 from polling import DEADLINE_S
 
 from orderwire import Participant, PersistenceError, Position
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.net.kafka_connection import UnsupportedMechanismError
 from orderwire.cli.main import main
-from orderwire.participant.persistent import positions
-from orderwire.persistence import marks
-from orderwire.persistence.records import HEADER, SpreadHeader, StreamSpread, encode_header
+from orderwire.kafka.clients.connection import UnsupportedMechanismError
+from orderwire.messaging.persistent import positions
+from orderwire.records import marks
+from orderwire.records.records import HEADER, SpreadHeader, StreamSpread, encode_header
+from orderwire.server.broker import BrokerProcess
 
 FIRST = 2**62
 """Stream ids are as long as real ones."""
@@ -241,7 +241,7 @@ async def test_pages_work_with_a_login_that_only_librdkafka_has(
     def refuse(*_):
         raise UnsupportedMechanismError("they cannot be requested with SASL GSSAPI")
 
-    monkeypatch.setattr("orderwire.aio.net.kafka_groups.KafkaConnection", refuse)
+    monkeypatch.setattr("orderwire.kafka.clients.groups.KafkaConnection", refuse)
     await read_past_a_waiting_record(orderwire_broker, name, 260)
     assert committed(orderwire_broker, name, name).metadata.startswith("orderwire3 ")
     produce(orderwire_broker, name, [logged(name, 3, 1)])

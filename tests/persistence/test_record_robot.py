@@ -8,8 +8,8 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 from rosbags.highlevel import AnyReader
 
-from orderwire.bags.playback import open_bag
 from orderwire.cli.main import main
+from orderwire.records.bags.playback import open_bag
 
 RENAMED = replace(TEXT, definition=b"string label")
 

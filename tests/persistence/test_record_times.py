@@ -20,12 +20,12 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Topic
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.net import clock
-from orderwire.aio.net.clock import GroupClock
-from orderwire.participant import participant as opening
-from orderwire.persistence.records import HEADER, decode_header
-from orderwire.recorder.spool import watch
+from orderwire.messaging import participant as opening
+from orderwire.net import clock
+from orderwire.net.clock import GroupClock
+from orderwire.records.records import HEADER, decode_header
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool import watch
 
 MS, HOUR = 10**6, 3_600 * 10**9
 DAY = 24 * HOUR
@@ -270,7 +270,7 @@ async def test_narrow_timestamp_limits_block_nothing(brokers, name, host):
 async def test_without_the_brokers_clock_refused_records_get_no_timestamp(
     brokers, name, host, monkeypatch
 ):
-    monkeypatch.setattr("orderwire.recorder.upload.log_clock.CLOCK_TOPIC", "not allowed")
+    monkeypatch.setattr("orderwire.spool.upload.log_clock.CLOCK_TOPIC", "not allowed")
     host.error_ns, topic = ERRORS["hours"], persistent(name)
     async with host.participant(brokers=brokers) as ana:
         write(ana.writer(topic), numbers(3))

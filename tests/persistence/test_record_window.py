@@ -18,14 +18,14 @@ from polling import DEADLINE_S, Poller
 from rosbags.highlevel import AnyReader
 
 from orderwire import Fifo, Persistent, Schema, Topic
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bags.recorder import McapWriter
 from orderwire.cli.main import main
 from orderwire.cli.options.times import time_ns, time_text
-from orderwire.incidents import scan, stage
-from orderwire.persistence.records import SCHEMA_HEADER, Cause
-from orderwire.persistence.schemas import reference
-from orderwire.persistence.status.records import Drop
+from orderwire.recorder.incidents import scan, stage
+from orderwire.records.bags.recorder import McapWriter
+from orderwire.records.records import SCHEMA_HEADER, Cause
+from orderwire.records.schema_topic import reference
+from orderwire.records.status.records import Drop
+from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
 
 INT = Schema("std_msgs/msg/Int32", "cdr", "ros2msg", b"int32 data")

@@ -19,12 +19,12 @@ from polling import DEADLINE_S, Poller
 from web_harness.console import console
 
 from orderwire import Position
-from orderwire.aio.security.authority import Authority
 from orderwire.cli.main import main
-from orderwire.persistence.ingest_groups import GROUP_PREFIX
+from orderwire.net.security.authority import Authority
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.ingestion import lag
 from orderwire.pipeline.log.kafka_client import CLIENTS
+from orderwire.records.ingest_groups import GROUP_PREFIX
 from orderwire.sync import Participant
 
 WRITERS = 260

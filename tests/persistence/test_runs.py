@@ -7,17 +7,17 @@ from msgspec.structs import replace
 from polling import DEADLINE_S
 
 from orderwire import Participant, Position
-from orderwire.participant.persistent import runs, tail
-from orderwire.persistence.merge import Merge
-from orderwire.persistence.names import ALIASES_TOPIC
-from orderwire.persistence.records import (
+from orderwire.messaging.persistent import runs, tail
+from orderwire.records.merge import Merge
+from orderwire.records.names import ALIASES_TOPIC
+from orderwire.records.records import (
     HEADER,
     Cause,
     RecordHeader,
     encode_header,
     with_correction,
 )
-from orderwire.recorder.upload.worker import Worker
+from orderwire.spool.upload.worker import Worker
 
 TEXTS = (
     lambda text: with_correction(text, 5),

@@ -22,9 +22,9 @@ from orderwire import (
     TransientLocal,
     sync,
 )
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.participant.persistent import by_name
-from orderwire.persistence.records import HEADER, decode_header
+from orderwire.messaging.persistent import by_name
+from orderwire.records.records import HEADER, decode_header
+from orderwire.server.broker import BrokerProcess
 
 NUMBERS = count()
 

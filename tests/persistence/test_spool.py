@@ -42,10 +42,10 @@ from orderwire import (
     SpoolFullError,
     Topic,
 )
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.participant import participant as opening
-from orderwire.persistence.records import HEADER, decode_header
-from orderwire.recorder.spool import appender, searches, watch
+from orderwire.messaging import participant as opening
+from orderwire.records.records import HEADER, decode_header
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool import appender, searches, watch
 
 CHILD = """
 import json, sys

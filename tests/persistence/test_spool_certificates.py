@@ -17,15 +17,15 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Credentials, Fifo, MembershipLostError, Participant, PersistenceError, Topic
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.net import client_files, renewal
-from orderwire.aio.security import authority
-from orderwire.aio.security.authority import Authority
 from orderwire.cli.main import main
 from orderwire.cli.shell.running import run_until_stopped
-from orderwire.participant.discovery import late_join
-from orderwire.recorder.spool import watch
-from orderwire.recorder.upload import appender
+from orderwire.messaging.discovery import late_join
+from orderwire.net import client_files, renewal
+from orderwire.net.security import authority
+from orderwire.net.security.authority import Authority
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool import watch
+from orderwire.spool.upload import appender
 
 pytestmark = pytest.mark.network
 

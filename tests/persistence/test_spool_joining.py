@@ -9,10 +9,10 @@ from discovered import domain, in_a_loop, until
 from polling import DEADLINE_S
 
 from orderwire import Credentials, DeltaCausal, Fifo, Participant, Published, Topic, TransientLocal
-from orderwire.aio.net import renewal
-from orderwire.aio.net.identity import Identity
-from orderwire.aio.security.authority import Authority
-from orderwire.participant.discovery import late_join
+from orderwire.messaging.discovery import late_join
+from orderwire.net import renewal
+from orderwire.net.identity import Identity
+from orderwire.net.security.authority import Authority
 
 pytestmark = pytest.mark.network
 

@@ -9,11 +9,11 @@ from spool_harness.disk import volatile_disk
 from spool_harness.store import Model, load, opened, payloads_in, restore, write_version_1
 
 from orderwire import Participant
-from orderwire.participant import participant as opening
-from orderwire.persistence.durability import SPOOL_SYNC_MS_MAX
-from orderwire.recorder.spool import searches, segment
-from orderwire.recorder.spool.backlog import Backlog
-from orderwire.recorder.status.journal import StatusJournal
+from orderwire.messaging import participant as opening
+from orderwire.records.durability import SPOOL_SYNC_MS_MAX
+from orderwire.spool import searches, segment
+from orderwire.spool.backlog import Backlog
+from orderwire.spool.status.journal import StatusJournal
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 from spool_harness.store import LIMIT, Model, files_of, load, opened, restore, write_version_1
 
-from orderwire.recorder.spool import frames
-from orderwire.recorder.spool.store import Store
+from orderwire.spool import frames
+from orderwire.spool.store import Store
 
 BLOCK = 4_096
 

@@ -24,13 +24,13 @@ from namespaces import network
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Persistent
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.report import Report
-from orderwire.recorder.spool import scan, sockets, uplink
-from orderwire.recorder.upload.brokers import Brokers
+from orderwire.recorder.inbound import Inbound
+from orderwire.recorder.report import Report
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool import scan, sockets, uplink
+from orderwire.spool.upload.brokers import Brokers
 
-UPLINK = "orderwire.recorder.spool.uplink"
+UPLINK = "orderwire.spool.uplink"
 
 
 class Site:

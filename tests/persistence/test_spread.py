@@ -3,10 +3,10 @@
 from copy import copy
 from random import Random
 
-from orderwire.persistence.entries import Entry, MergeLimits
-from orderwire.persistence.merge import Merge
-from orderwire.persistence.records import Cause
-from orderwire.persistence.routing import Router
+from orderwire.records.entries import Entry, MergeLimits
+from orderwire.records.merge import Merge
+from orderwire.records.records import Cause
+from orderwire.records.routing import Router
 
 
 class Log:

@@ -10,10 +10,14 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 from web_harness.fleet import status_records
 
+from orderwire.base import NS_PER_S
 from orderwire.cli.main import main
 from orderwire.cli.shell.gap_output import gap_table, gap_totals
-from orderwire.kernel import NS_PER_S
-from orderwire.persistence.status.records import (
+from orderwire.pipeline.account.report import Gap
+from orderwire.pipeline.sequences.arrivals import Arrivals
+from orderwire.pipeline.sequences.segments import Account, Segments
+from orderwire.pipeline.sequences.spans import Series, Span
+from orderwire.records.status.records import (
     STARTUP,
     Drop,
     RingStatus,
@@ -22,15 +26,11 @@ from orderwire.persistence.status.records import (
     encode_status,
     status_key,
 )
-from orderwire.persistence.status.topics import status_topic
-from orderwire.pipeline.account.report import Gap
-from orderwire.pipeline.sequences.arrivals import Arrivals
-from orderwire.pipeline.sequences.segments import Account, Segments
-from orderwire.pipeline.sequences.spans import Series, Span
-from orderwire.recorder.status.drops import DropLog
-from orderwire.web.fleet.metrics import fleet_families
-from orderwire.web.fleet.roster import SourceRoster
-from orderwire.web.polling import PollResult
+from orderwire.records.status.topics import status_topic
+from orderwire.server.console.fleet.metrics import fleet_families
+from orderwire.server.console.fleet.roster import SourceRoster
+from orderwire.server.console.polling import PollResult
+from orderwire.spool.status.drops import DropLog
 
 NOW_MS = 1_800_000_000_000
 

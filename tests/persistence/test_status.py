@@ -35,15 +35,15 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, PersistenceError, sync
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.net.status_follower import StatusFollower
-from orderwire.persistence.records import HEADER, decode_header
-from orderwire.persistence.status.fold import StatusFold, TopicStatus
-from orderwire.persistence.status.records import RunHeartbeat, decode_status, encode_status
-from orderwire.persistence.status.topics import status_topic
-from orderwire.recorder.spool import watch
-from orderwire.recorder.status import reporter
+from orderwire.net.clock import GroupClock
+from orderwire.records.records import HEADER, decode_header
+from orderwire.records.status.fold import StatusFold, TopicStatus
+from orderwire.records.status.follower import StatusFollower
+from orderwire.records.status.records import RunHeartbeat, decode_status, encode_status
+from orderwire.records.status.topics import status_topic
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool import watch
+from orderwire.spool.status import reporter
 
 awaited_source = partial(asyncio.to_thread, source_when)
 UNCLOSED = """

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_S
-from orderwire.persistence.status.fold import StatusFold
-from orderwire.persistence.status.records import (
+from orderwire.base import NS_PER_S
+from orderwire.records.status.fold import StatusFold
+from orderwire.records.status.records import (
     FORGOTTEN_WRITERS,
     BacklogStatus,
     Drop,
@@ -25,10 +25,10 @@ from orderwire.persistence.status.records import (
     encode_status,
     status_key,
 )
-from orderwire.persistence.status.topics import COMMON_TOPIC, source_of, status_topic
-from orderwire.recorder.status.drops import ENTRIES_MAX, SERIES_MAX, DropLog
-from orderwire.recorder.status.journal import StatusJournal
-from orderwire.recorder.status.pages import StatusSnapshot
+from orderwire.records.status.topics import COMMON_TOPIC, source_of, status_topic
+from orderwire.spool.status.drops import ENTRIES_MAX, SERIES_MAX, DropLog
+from orderwire.spool.status.journal import StatusJournal
+from orderwire.spool.status.pages import StatusSnapshot
 
 FIXTURE = Path(__file__).with_name("status-1.json")
 TOPIC = "_orderwire_status.fleet.r1"

@@ -10,12 +10,12 @@ from confluent_kafka import KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli import topic as commands
-from orderwire.recorder.upload.brokers import Brokers
-from orderwire.recorder.upload.kafka_topics import request
-from orderwire.web.admin import AdminRequests
-from orderwire.web.client import ConsoleClient
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.console.admin import AdminRequests
+from orderwire.server.console.client import ConsoleClient
+from orderwire.spool.upload.brokers import Brokers
+from orderwire.spool.upload.kafka_topics import request
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def test_a_command_takes_no_timeout_for_the_end_of_the_log(stopped, monkeypatch)
 
 
 def test_the_console_computes_no_lag_from_a_timeout(stopped, monkeypatch):
-    monkeypatch.setattr("orderwire.web.admin.REQUEST_S", 0.3)
+    monkeypatch.setattr("orderwire.server.console.admin.REQUEST_S", 0.3)
     client, metadata = stopped
     requests = AdminRequests(client)
     assert requests.offsets(metadata, ["t"], OffsetSpec.latest()) == [{}]

@@ -11,7 +11,7 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Persistent, Topic, TransientLocal
-from orderwire.aio.net.clock import GroupClock
+from orderwire.net.clock import GroupClock
 
 YEAR_NS = 365 * 86_400 * 10**9
 

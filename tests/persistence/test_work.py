@@ -9,9 +9,9 @@ from polling import DEADLINE_S
 
 from orderwire import Participant, Sample, Topic, TransientLocal
 from orderwire._compiled import why_interpreted
-from orderwire.participant.persistent.meta import decode_meta, decode_run, encode_causes
-from orderwire.persistence.records import Cause
-from orderwire.persistence.samples import FIXED, TAG
+from orderwire.messaging.persistent.meta import decode_meta, decode_run, encode_causes
+from orderwire.records.records import Cause
+from orderwire.records.samples import FIXED, TAG
 
 COUNT = 4_000
 

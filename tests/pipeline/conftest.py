@@ -15,9 +15,9 @@ from polling import DEADLINE_S
 from py4j.protocol import Py4JError
 from pyspark.sql import SparkSession
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
+from orderwire.server.broker import BrokerProcess
 
 CONNECT_SERVER = {
     "spark.plugins": "org.apache.spark.sql.connect.SparkConnectPlugin",

@@ -13,6 +13,11 @@ from click.testing import CliRunner
 from protocol_harness.random_runs import OWN_FAULTS, RandomRun, damage
 from pyspark.sql import SparkSession
 
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.kernels.violations import VIOLATIONS, merge
+from orderwire.audit.report import AuditReport
+from orderwire.audit.verdict import Verdict
 from orderwire.cli.audit import command
 from orderwire.pipeline.analysis.audit import jobs as audit_jobs
 from orderwire.pipeline.analysis.audit.jobs import (
@@ -22,19 +27,14 @@ from orderwire.pipeline.analysis.audit.jobs import (
     audit_source,
 )
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.research.generators.synthetic import (
+from orderwire.trace.reader import write_trace
+from orderwire.trace.schema import arrow_schema, table_from_events
+from orderwire_lab.generators.group_synthetic import GroupTraceSettings, synthetic_group
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.trace.reader import write_trace
-from orderwire.trace.schema import arrow_schema, table_from_events
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.kernels.violations import VIOLATIONS, merge
-from orderwire.verify.report import AuditReport
-from orderwire.verify.verdict import Verdict
 
 pytestmark = pytest.mark.spark
 

@@ -13,10 +13,10 @@ from namespaces import network
 from polling import Poller
 from snippets import ROOT, Snippet, run_in_shell, section, snippets
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 from orderwire.pipeline import Lake
 from orderwire.pipeline.log.kafka_client import CLIENTS
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.spark
 

@@ -23,13 +23,13 @@ from msgspec.structs import replace
 from polling import DEADLINE_S
 from pyspark.sql import SparkSession
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
-from orderwire.persistence.names import kafka_name
 from orderwire.pipeline.spark import session
-from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
+from orderwire.records.names import kafka_name
+from orderwire.server.broker import BrokerProcess
 from orderwire.trace.publish import TopicSink
 from orderwire.trace.reader import write_trace
+from orderwire_lab.generators.synthetic import SyntheticSettings, synthetic_table
 
 pytestmark = pytest.mark.spark
 

@@ -14,14 +14,14 @@ from lake_harness.frames import produce
 from polling import DEADLINE_S
 from pyspark.sql import SparkSession
 
-from orderwire.research.generators.synthetic import (
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.trace.reader import record_bytes, write_trace
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.trace.reader import record_bytes, write_trace
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
 
 # Spark gives the worker of `foreachBatch` a fixed 10 s to import its libraries.
 pytestmark = [pytest.mark.spark, pytest.mark.serial]

@@ -12,6 +12,13 @@ from discovery_pairs import discovery_pairs
 from protocol_harness.random_domains import arbitrary_trace
 from pyspark.sql import SparkSession
 
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.discovery_audit import open_domain
+from orderwire.audit.batch.source import TableSource, settings_of
+from orderwire.audit.kernels.discovery_measures import PAIRS
+from orderwire.audit.kernels.survey import SURVEYED, survey
+from orderwire.audit.kernels.violations import VIOLATIONS, merge
+from orderwire.audit.report import AuditReport
 from orderwire.cli.audit import command
 from orderwire.pipeline.analysis.audit.jobs import (
     SparkAudit,
@@ -19,26 +26,19 @@ from orderwire.pipeline.analysis.audit.jobs import (
     audit_frame,
     audit_source,
 )
-from orderwire.research.generators.discovery_synthetic import (
+from orderwire.trace.events import Event
+from orderwire.trace.reader import write_trace
+from orderwire.trace.schema import table_from_events
+from orderwire_lab.generators.discovery_synthetic import (
     DomainFaults,
     SyntheticDomain,
     synthetic_domain,
 )
-from orderwire.research.generators.synthetic import (
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.trace.events import Event
-from orderwire.trace.reader import write_trace
-from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.discovery_audit import open_domain
-from orderwire.verify.batch.source import TableSource, settings_of
-from orderwire.verify.kernels.discovery_measures import PAIRS
-from orderwire.verify.kernels.survey import SURVEYED, survey
-from orderwire.verify.kernels.violations import VIOLATIONS, merge
-from orderwire.verify.report import AuditReport
 
 pytestmark = pytest.mark.spark
 

@@ -8,21 +8,21 @@ import pytest
 from protocol_harness.drawn_groups import FAULTS, RandomGroup, broken
 from pyspark.sql import SparkSession
 
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.kernels.violations import VIOLATIONS, merge
+from orderwire.audit.report import AuditReport
 from orderwire.pipeline.analysis.audit import jobs as audit_jobs
 from orderwire.pipeline.analysis.audit.jobs import SparkAudit, audit_files, audit_frame
-from orderwire.research.generators.synthetic import (
+from orderwire.trace.reader import write_trace
+from orderwire.trace.schema import table_from_events
+from orderwire.trace.sinks import MemorySink
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.research.sim.total.run import GENERATORS, run
-from orderwire.trace.reader import write_trace
-from orderwire.trace.schema import table_from_events
-from orderwire.trace.sinks import MemorySink
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.kernels.violations import VIOLATIONS, merge
-from orderwire.verify.report import AuditReport
+from orderwire_lab.sim.total.run import GENERATORS, run
 
 pytestmark = pytest.mark.spark
 

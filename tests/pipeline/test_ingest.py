@@ -19,8 +19,7 @@ from pyspark.errors import StreamingQueryException
 from pyspark.sql import SparkSession
 from pyspark.sql.readwriter import DataFrameWriter
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.kernel import stream
+from orderwire.base import stream
 from orderwire.pipeline.errors import LakeError, WriterConflictError
 from orderwire.pipeline.ingestion.builtin import Ingested, follow_ingest, ingest, start_ingest
 from orderwire.pipeline.ingestion.checkpoints import CHECKPOINTS, application_of
@@ -29,6 +28,7 @@ from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.traces import land_trace
 from orderwire.pipeline.journal.records import APPLICATION
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.server.broker import BrokerProcess
 from orderwire.trace.events import Event, EventKind
 from orderwire.trace.reader import record_bytes
 from orderwire.trace.schema import table_from_events

@@ -16,7 +16,6 @@ from lake_harness.topic_writer import TopicWriter, open_writer
 from msgspec.structs import replace
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.errors import (
     DataLossError,
     InterferenceError,
@@ -40,6 +39,7 @@ from orderwire.pipeline.log.offsets import OffsetRange
 from orderwire.pipeline.log.topic_probe import NativeProbe
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
+from orderwire.server.broker import BrokerProcess
 
 RAW = "raw_messages"
 

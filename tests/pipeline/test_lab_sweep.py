@@ -23,8 +23,12 @@ from process_state import is_running
 from pyspark.sql import SparkSession
 from sweeps import swept
 
-from orderwire.cli.lab import command
-from orderwire.pipeline.analysis.sweep import (
+from orderwire.pipeline.spark import session
+from orderwire_lab.commands.lab import command
+from orderwire_lab.experiments.config import Config, SweepRow, run_spec
+from orderwire_lab.experiments.experiment import read_experiment
+from orderwire_lab.experiments.runs import CALIBRATION, ROWS, run
+from orderwire_lab.experiments.sweep import (
     SHIPPED,
     SweepResult,
     SweepWork,
@@ -32,10 +36,6 @@ from orderwire.pipeline.analysis.sweep import (
     run_apart,
     sweep,
 )
-from orderwire.pipeline.spark import session
-from orderwire.research.lab.config import Config, SweepRow, run_spec
-from orderwire.research.lab.experiment import read_experiment
-from orderwire.research.lab.runs import CALIBRATION, ROWS, run
 
 pytestmark = pytest.mark.spark
 
@@ -198,9 +198,9 @@ def _descendants(pid: int) -> list[int]:
 ELSEWHERE = """
 import json, os, sys
 from pathlib import Path
-from orderwire.research.lab.config import run_spec
+from orderwire_lab.experiments.config import run_spec
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
-from orderwire.pipeline.analysis.sweep import SweepWork, sweep
+from orderwire_lab.experiments.sweep import SweepWork, sweep
 
 def act(spec):
     import orderwire

@@ -8,10 +8,10 @@ from confluent_kafka import Producer
 from kafka_cluster import OrderwireCluster
 from polling import DEADLINE_S
 
-from orderwire.aio.net.status_follower import StatusFollower
-from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
 from orderwire.pipeline.log.offsets import TopicPartition
+from orderwire.records.status.follower import StatusFollower
+from orderwire.records.status.topics import status_topic
 
 TOPIC = status_topic("fleet/r1")
 

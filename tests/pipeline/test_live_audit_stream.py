@@ -12,20 +12,20 @@ from confluent_kafka import Producer
 from polling import DEADLINE_S
 from pyspark.sql import SparkSession
 
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.report import AuditReport
+from orderwire.audit.verdict import Verdict
 from orderwire.cli.audit import command
 from orderwire.pipeline.analysis.audit.live import LiveAudit, start_live_audit
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.ingestion.topic_source import TopicSource
-from orderwire.research.generators.synthetic import (
+from orderwire.trace.reader import record_bytes
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.trace.reader import record_bytes
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.report import AuditReport
-from orderwire.verify.verdict import Verdict
 
 pytestmark = pytest.mark.spark
 

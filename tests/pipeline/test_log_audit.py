@@ -27,21 +27,21 @@ from orderwire import (
     Trace,
     Unordered,
 )
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.net.impairment import Impairment
+from orderwire.audit.logs.survey import TracedEvent
+from orderwire.audit.verdict import Verdict
 from orderwire.cli.audit import command
 from orderwire.demo.chat_log import read_chat
 from orderwire.demo.settings import CHAT_TOPIC
-from orderwire.persistence.records import HEADER, Cause, RecordHeader, decode_header, encode_header
+from orderwire.net.clock import GroupClock
+from orderwire.net.impairment import Impairment
 from orderwire.pipeline.analysis.audit.logs import audit_log
 from orderwire.pipeline.log.client import ReadLimits
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange
+from orderwire.records.records import HEADER, Cause, RecordHeader, decode_header, encode_header
+from orderwire.server.broker import BrokerProcess
 from orderwire.trace.errors import TraceError
 from orderwire.trace.log_progress import LogProgress, record_checksum
-from orderwire.verify.logs.survey import TracedEvent
-from orderwire.verify.verdict import Verdict
 
 pytestmark = pytest.mark.network
 CAUSAL = DeltaCausal(lifetime_ms=60_000)
@@ -214,7 +214,7 @@ def test_a_writer_without_a_trace_is_unknown(broker, conversation):
 KILLED = """
 import asyncio, os, sys
 from orderwire import Fifo, Participant, Persistent, Topic, Trace
-from orderwire.recorder.upload import appender
+from orderwire.spool.upload import appender
 from orderwire.trace import open_sink
 
 async def main():

@@ -27,13 +27,13 @@ from orderwire.pipeline.analysis.metrics_model import (
 from orderwire.pipeline.analysis.metrics_stream import start_window_metrics
 from orderwire.pipeline.storage.lake import Lake, spark_schema
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.research.generators.synthetic import (
+from orderwire.trace.errors import TraceError
+from orderwire.trace.reader import write_trace
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.trace.errors import TraceError
-from orderwire.trace.reader import write_trace
 
 FAULTS = SyntheticFaults(
     delayed=0.05, lost=0.03, vanished=0.02, late=0.04, doubled=0.02, expired=0.03, overtaken=0.02

@@ -5,12 +5,12 @@ from contextlib import closing
 
 import pytest
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.persistence import schemas
 from orderwire.pipeline.decoding.encodings.sources import SchemaReference, SchemaSources
 from orderwire.pipeline.errors import BrokerUnavailableError, SchemaLookupError
 from orderwire.pipeline.ingestion.failures import outage_of
 from orderwire.pipeline.log import kafka_client
+from orderwire.records import schema_topic as schemas
+from orderwire.server.broker import BrokerProcess
 
 NO_BROKER = {"bootstrap.servers": "127.0.0.1:1", "log_level": "0"}
 

@@ -15,7 +15,6 @@ from polling import DEADLINE_S
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 from pyspark.sql.types import StructType
 
-from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.pipeline.errors import InterferenceError, OffsetsWentBackError, TopicChangedError
 from orderwire.pipeline.ingestion.progress import IngestTotals
 from orderwire.pipeline.ingestion.resume import Recovery
@@ -28,6 +27,7 @@ from orderwire.pipeline.source.options import parse_options
 from orderwire.pipeline.source.readers import OrderwireReader, OrderwireStreamReader
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
+from orderwire.server.cluster import ClusterProcess
 
 SCHEMA = StructType().add("value", "binary")
 NOW_MS = time.time_ns() // 1_000_000

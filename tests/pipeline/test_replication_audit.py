@@ -17,23 +17,23 @@ from confluent_kafka import Producer
 from polling import DEADLINE_S
 from pyspark.sql import SparkSession
 
-from orderwire.broker.replication.settings import Mode
-from orderwire.cli.main import main
-from orderwire.pipeline.analysis.audit.replication import findings_of, history_frame, report_of
-from orderwire.pipeline.analysis.audit.replication_source import is_history_source, read_histories
-from orderwire.research.sim.replication.run import run_replication
-from orderwire.trace.reader import record_bytes
-from orderwire.verify.replicated.audit import TITLES, audit_table
-from orderwire.verify.replicated.history import (
+from orderwire.audit.replicated.audit import TITLES, audit_table
+from orderwire.audit.replicated.history import (
     Key,
     batches_from,
     noted_batches,
     table_of,
     write_history,
 )
-from orderwire.verify.replicated.invariants import CommitEvent, ElectionEvent, Event, judge
-from orderwire.verify.replicated.visibility import ALL_PARTITIONS
-from orderwire.verify.verdict import Verdict
+from orderwire.audit.replicated.invariants import CommitEvent, ElectionEvent, Event, judge
+from orderwire.audit.replicated.visibility import ALL_PARTITIONS
+from orderwire.audit.verdict import Verdict
+from orderwire.broker.replication.settings import Mode
+from orderwire.cli.main import main
+from orderwire.pipeline.analysis.audit.replication import findings_of, history_frame, report_of
+from orderwire.pipeline.analysis.audit.replication_source import is_history_source, read_histories
+from orderwire.trace.reader import record_bytes
+from orderwire_lab.sim.replication.run import run_replication
 
 pytestmark = pytest.mark.spark
 

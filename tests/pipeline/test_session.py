@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from orderwire.kernel.java import JavaMissingError, java_major
+from orderwire.base.java import JavaMissingError, java_major
 from orderwire.pipeline.spark.session import (
     SessionSettings,
     _merged_settings,

@@ -16,9 +16,9 @@ from polling import DEADLINE_S
 from pyspark.sql import DataFrame, SparkSession
 from sweeps import scaled
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.cluster import ClusterProcess
 
 pytestmark = [
     pytest.mark.spark,

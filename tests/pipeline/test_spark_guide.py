@@ -12,7 +12,7 @@ from polling import DEADLINE_S, Poller
 from pyspark.sql import SparkSession
 from snippets import ROOT, Snippet, run_in_shell, snippets
 
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.spark
 

@@ -15,8 +15,8 @@ from kafka_cluster import OrderwireCluster
 from polling import DEADLINE_S, Poller
 
 from orderwire import Participant
-from orderwire.persistence.stopped_brokers import list_topics
 from orderwire.pipeline.log.kafka_client import KafkaClient
+from orderwire.records.stopped_brokers import list_topics
 
 STOPPED = 0
 NO_REFRESH = {"topic.metadata.refresh.interval.ms": 600_000}

@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
-from orderwire.kernel import stream
+from orderwire.base import stream
 from orderwire.pipeline.analysis.text import TextOrderError, TextWindow, count_stream, count_topic
 from orderwire.pipeline.analysis.text_count import TextCounts, count_text, total
 

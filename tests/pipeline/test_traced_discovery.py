@@ -17,15 +17,15 @@ from pyspark.sql import SparkSession
 from traced_member import ANSWERS, CHAT, RUN, SLACK_MS
 
 from orderwire import Participant, Trace, Writer
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource, open_source
+from orderwire.audit.report import AuditReport
+from orderwire.audit.streaming.audit import LiveRun
+from orderwire.audit.verdict import Verdict
 from orderwire.pipeline.analysis.audit.jobs import audit_source
 from orderwire.trace.events import Event, EventKind
 from orderwire.trace.reader import read_trace, write_trace
 from orderwire.trace.schema import events_from_table, table_from_events
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource, open_source
-from orderwire.verify.report import AuditReport
-from orderwire.verify.streaming.audit import LiveRun
-from orderwire.verify.verdict import Verdict
 
 pytestmark = [pytest.mark.spark, pytest.mark.network]
 

@@ -9,14 +9,14 @@ from pyspark.sql import SparkSession
 from total_groups import swapped
 from view_cluster import QUICK, busy, rest, until, view_cluster
 
-from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import open_source
+from orderwire.audit.kernels.violations import VIOLATIONS, merge
+from orderwire.audit.report import TOTAL_ORDER_CHECKS, AuditReport
+from orderwire.audit.verdict import Verdict
+from orderwire.net.zookeeper.server import managed_zookeeper
 from orderwire.pipeline.analysis.audit.jobs import audit_source
 from orderwire.trace.reader import read_trace, write_trace
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import open_source
-from orderwire.verify.kernels.violations import VIOLATIONS, merge
-from orderwire.verify.report import TOTAL_ORDER_CHECKS, AuditReport
-from orderwire.verify.verdict import Verdict
 
 pytestmark = [pytest.mark.spark, pytest.mark.network]
 

@@ -9,7 +9,6 @@ from broker_harness.voters_log import VotersLog
 from lake_harness import topic_writer
 from polling import DEADLINE_S
 
-from orderwire.persistence.names import topic_name
 from orderwire.pipeline import find_gaps, replay_order
 from orderwire.pipeline.errors import PipelineError, TopicChangedError
 from orderwire.pipeline.ingestion import resume
@@ -18,6 +17,7 @@ from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.typed.ingest import ingest_table
 from orderwire.pipeline.journal.log import IngestLog
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.records.names import topic_name
 
 
 @pytest.mark.spark

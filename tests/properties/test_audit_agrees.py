@@ -10,19 +10,19 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from protocol_harness.random_runs import FAULTS, OWN_FAULTS, RUN, RandomRun, damage
 
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.kernels.columns import columns_of
+from orderwire.audit.kernels.matching import match
+from orderwire.audit.kernels.slices import Slice, audit_slice
+from orderwire.audit.kernels.waiting import waits
+from orderwire.audit.verdict import Violation
 from orderwire.trace.events import Event, EventKind, RunSettings
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.kernels.columns import columns_of
-from orderwire.verify.kernels.matching import match
-from orderwire.verify.kernels.slices import Slice, audit_slice
-from orderwire.verify.kernels.waiting import waits
-from orderwire.verify.oracles.causal import check_causal_order
-from orderwire.verify.oracles.delta import check_liveness, needless_waits
-from orderwire.verify.oracles.fifo import check_fifo_order
-from orderwire.verify.oracles.history import History, rebuild
-from orderwire.verify.verdict import Violation
+from orderwire_lab.oracles.causal import check_causal_order
+from orderwire_lab.oracles.delta import check_liveness, needless_waits
+from orderwire_lab.oracles.fifo import check_fifo_order
+from orderwire_lab.oracles.history import History, rebuild
 
 
 def rows(table: pa.Table, check: str) -> set[tuple[object, ...]]:

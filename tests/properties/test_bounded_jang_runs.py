@@ -19,7 +19,7 @@ from protocol_harness.small_scope import (
 )
 from sweeps import scaled
 
-from orderwire.kernel import (
+from orderwire.base import (
     Effects,
     Indicate,
     Instant,
@@ -31,21 +31,25 @@ from orderwire.kernel import (
     probes,
     us,
 )
-from orderwire.ordering.bounded_jang import BoundedJang
-from orderwire.ordering.bounded_jang_codec import BoundedJangCodec, BoundedJangPdu, loss_notice
-from orderwire.ordering.bounded_jang_entries import BoundedUndelivered
-from orderwire.ordering.catalog import ALGORITHMS, Algorithm, OrderingSettings
-from orderwire.ordering.pdu import Discarded, Multicast
-from orderwire.ordering.wire import encode_head
-from orderwire.research.sim.causal.schedule import (
+from orderwire.messaging.causal.core.bounded_jang import BoundedJang
+from orderwire.messaging.causal.core.bounded_jang_codec import (
+    BoundedJangCodec,
+    BoundedJangPdu,
+    loss_notice,
+)
+from orderwire.messaging.causal.core.bounded_jang_entries import BoundedUndelivered
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm, OrderingSettings
+from orderwire.messaging.causal.core.pdu import Discarded, Multicast
+from orderwire.messaging.causal.core.wire import encode_head
+from orderwire_lab.oracles.delta import needless_waits
+from orderwire_lab.oracles.history import rebuild
+from orderwire_lab.sim.causal.schedule import (
     ReplayedSchedule,
     Schedule,
     ScheduledSend,
     _Replayer,
     replay,
 )
-from orderwire.verify.oracles.delta import needless_waits
-from orderwire.verify.oracles.history import rebuild
 
 BOUNDED = ALGORITHMS["bounded-jang"]
 EXACT = ALGORITHMS["jang-delta"]

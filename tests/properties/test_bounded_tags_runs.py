@@ -20,17 +20,17 @@ from protocol_harness.judging import broken
 from protocol_harness.small_scope import small_scope
 from sweeps import IS_SWEEP, scaled
 
-from orderwire.kernel import Indicate, Instant, ProcessId, Send, destinations, ms, probes, us
-from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.ordering.pdu import Discarded, Multicast
-from orderwire.research.baselines.causal.adelstein_singhal import HOPS
-from orderwire.research.sim.causal.schedule import ReplayedSchedule, Schedule, ScheduledSend, replay
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.base import Indicate, Instant, ProcessId, Send, destinations, ms, probes, us
+from orderwire.messaging.causal.baselines.adelstein_singhal import HOPS
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.pdu import Discarded, Multicast
 from orderwire.trace.events import EventKind
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.oracles.delta import NO_NEEDLESS_WAITING, needless_waits
-from orderwire.verify.oracles.history import rebuild
+from orderwire_lab.oracles.delta import NO_NEEDLESS_WAITING, needless_waits
+from orderwire_lab.oracles.history import rebuild
+from orderwire_lab.sim.causal.schedule import ReplayedSchedule, Schedule, ScheduledSend, replay
 
 OVERTAKEN = "causal: overtaken by a later message of its sender"
 EXACT = "yavatkar-mcp"

@@ -7,10 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from protocol_harness.random_runs import RandomRun
 
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.oracles.chain import causal_chain
+from orderwire_lab.oracles.chain import causal_chain
 
 
 @given(seed=st.integers(0, 2**32))

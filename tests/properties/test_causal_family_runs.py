@@ -22,13 +22,13 @@ from protocol_harness.judging import broken, what_happened
 from protocol_harness.small_scope import SMALL_SCOPE_SCHEDULES, small_scope
 from sweeps import IS_SWEEP, scaled
 
-from orderwire.kernel import ms, us
-from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.research.sim.causal.measure import MeasurePlan, measure
-from orderwire.research.sim.causal.scenario import Workload
-from orderwire.research.sim.causal.schedule import ReplayedSchedule, Schedule, replay
-from orderwire.research.sim.engine.delays import Exponential
-from orderwire.research.sim.engine.network import NetworkSettings
+from orderwire.base import ms, us
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire_lab.sim.causal.measure import MeasurePlan, measure
+from orderwire_lab.sim.causal.scenario import Workload
+from orderwire_lab.sim.causal.schedule import ReplayedSchedule, Schedule, replay
+from orderwire_lab.sim.engine.delays import Exponential
+from orderwire_lab.sim.engine.network import NetworkSettings
 
 JANG = ALGORITHMS["jang-delta"]
 NEEDLESS = "no-needless-waiting"

@@ -9,10 +9,10 @@ from protocol_harness.drawn_schedules import draw_schedule
 from protocol_harness.judging import broken
 from sweeps import scaled
 
-from orderwire.kernel import Instant
-from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.research.sim.causal.schedule import Schedule, _Replayer
-from orderwire.verify.oracles.delta import NO_NEEDLESS_WAITING
+from orderwire.base import Instant
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
+from orderwire_lab.oracles.delta import NO_NEEDLESS_WAITING
+from orderwire_lab.sim.causal.schedule import Schedule, _Replayer
 
 DRIFT_MAX_PERMILLE = 8
 ALGORITHM_OPTIONS: dict[str, tuple[str, dict[str, Any]]] = {

@@ -8,8 +8,8 @@ import pytest
 from protocol_harness.drawn_schedules import draw_schedule
 from protocol_harness.judging import broken
 
-from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.research.sim.causal.schedule import replay
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
+from orderwire_lab.sim.causal.schedule import replay
 
 MODES: dict[str, dict[str, Any]] = {
     "exact clocks": {},

@@ -11,14 +11,14 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from protocol_harness.drawn_groups import FAULTS, RUN, RandomGroup, broken
 
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.report import TOTAL_ORDER_CHECKS, AuditReport
+from orderwire.audit.verdict import Verdict
 from orderwire.trace.events import Event, EventKind
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.oracles.group_views import GroupOracle
-from orderwire.verify.oracles.selective_total import Logs
-from orderwire.verify.report import TOTAL_ORDER_CHECKS, AuditReport
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.oracles.group_views import GroupOracle
+from orderwire_lab.oracles.selective_total import Logs
 
 NAMES = ("check", "kind", "process", "position", "source", "number")
 NAMES += ("witness_source", "witness_number", "witness_position")

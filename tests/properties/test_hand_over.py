@@ -9,7 +9,7 @@ from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.replication.effects import Resign
 from orderwire.broker.replication.settings import Mode
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.research.sim.replication.run import ReplicationFaults, ReplicationRun
+from orderwire_lab.sim.replication.run import ReplicationFaults, ReplicationRun
 
 MODES = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)
 

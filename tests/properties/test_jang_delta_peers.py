@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from orderwire.kernel import (
+from orderwire.base import (
     Destinations,
     Indicate,
     Instant,
@@ -12,17 +12,17 @@ from orderwire.kernel import (
     RemoteProtocolError,
     Send,
 )
-from orderwire.ordering.jang_delta import JangDelta
-from orderwire.ordering.jang_delta_codec import (
+from orderwire.messaging.causal.core.jang_delta import JangDelta
+from orderwire.messaging.causal.core.jang_delta_codec import (
     ControlLayout,
     Entries,
     JangDeltaCodec,
     JangDeltaPdu,
     join_waits,
 )
-from orderwire.ordering.pdu import Delivered, Multicast
-from orderwire.ordering.settings import OrderingSettings
-from orderwire.ordering.wire import encode_head
+from orderwire.messaging.causal.core.pdu import Delivered, Multicast
+from orderwire.messaging.causal.core.settings import OrderingSettings
+from orderwire.messaging.causal.core.wire import encode_head
 
 MEMBERS = 5
 WAITING_MAX = 20

@@ -28,17 +28,17 @@ from protocol_harness.small_scope import (
 )
 from sweeps import scaled
 
-from orderwire.kernel import probes
-from orderwire.ordering.catalog import ALGORITHMS, Algorithm
-from orderwire.research.sim.causal.schedule import Schedule, replay
+from orderwire.base import probes
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm
 from orderwire.trace.events import EventKind
-from orderwire.verify.oracles.causal import (
+from orderwire_lab.oracles.causal import (
     check_causal_order,
     needless_waits_by_vector_clock,
     overtaken_by_vector_clock,
 )
-from orderwire.verify.oracles.delta import needless_waits
-from orderwire.verify.oracles.history import History
+from orderwire_lab.oracles.delta import needless_waits
+from orderwire_lab.oracles.history import History
+from orderwire_lab.sim.causal.schedule import Schedule, replay
 
 FAST = ALGORITHMS["jang-delta"]
 LITERAL = ALGORITHMS["jang-delta-reference"]

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from orderwire.kernel import ms, stream
-from orderwire.research.sim.engine.world import COMMAND, World
-from orderwire.research.sim.switched.lan import Lan, LanSettings
+from orderwire.base import ms, stream
+from orderwire_lab.sim.engine.world import COMMAND, World
+from orderwire_lab.sim.switched.lan import Lan, LanSettings
 
 S = ms(1_000)
 HOSTS = 4

@@ -13,20 +13,20 @@ from protocol_harness.drawn_groups import RandomGroup
 from protocol_harness.random_domains import S, arbitrary_trace, trio
 from protocol_harness.random_runs import FAULTS, OWN_FAULTS, RUN, RandomRun, damage, restarted
 
-from orderwire.research.generators.synthetic import (
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.kernels.violations import merge
+from orderwire.audit.report import RunReport
+from orderwire.audit.streaming import audit as live_module
+from orderwire.audit.streaming.audit import LiveRun
+from orderwire.audit.verdict import Verdict
+from orderwire.trace.events import Event, EventKind
+from orderwire.trace.schema import table_from_events
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.trace.events import Event, EventKind
-from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.kernels.violations import merge
-from orderwire.verify.report import RunReport
-from orderwire.verify.streaming import audit as live_module
-from orderwire.verify.streaming.audit import LiveRun
-from orderwire.verify.verdict import Verdict
 
 
 def portions(events: list[Event], chance: Random, again: float) -> list[list[Event]]:

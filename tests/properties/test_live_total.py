@@ -10,19 +10,19 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from protocol_harness.drawn_groups import FAULTS, RUN, RandomGroup, broken
 
-from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.kernels.violations import merge
+from orderwire.audit.report import TOTAL_ORDER_CHECKS, RunReport
+from orderwire.audit.streaming import audit as live_module
+from orderwire.audit.streaming import order as live_order
+from orderwire.audit.streaming import views as live_views
+from orderwire.audit.streaming.audit import LiveRun
+from orderwire.audit.verdict import Verdict
 from orderwire.trace.events import Event, EventKind
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.kernels.violations import merge
-from orderwire.verify.oracles.group_views import GroupOracle
-from orderwire.verify.report import TOTAL_ORDER_CHECKS, RunReport
-from orderwire.verify.streaming import audit as live_module
-from orderwire.verify.streaming import order as live_order
-from orderwire.verify.streaming import views as live_views
-from orderwire.verify.streaming.audit import LiveRun
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.generators.group_synthetic import GroupTraceSettings, synthetic_group
+from orderwire_lab.oracles.group_views import GroupOracle
 
 WINDOW = 8
 """Nanoseconds: a drawn group does something every 1.5 ns."""

@@ -6,11 +6,11 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from protocol_harness.random_runs import FAULTS, RandomRun, damage, restarted
 
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.report import RunReport
 from orderwire.trace.events import Event
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.report import RunReport
 
 NO_NAMES = ("forge", "invent")
 """Faults that make stamps or numbers say another life: what that one lost, nobody can know."""

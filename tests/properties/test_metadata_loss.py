@@ -7,10 +7,10 @@ from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import aimed_run, run_and_check
 from msgspec.structs import replace
 
+from orderwire.base import RemoteProtocolError
 from orderwire.broker.coordination.directory import DirectoryRecord
 from orderwire.broker.replication.settings import Mode
-from orderwire.kernel import RemoteProtocolError
-from orderwire.research.sim.replication.run import ReplicationFaults, run_replication
+from orderwire_lab.sim.replication.run import ReplicationFaults, run_replication
 
 OTHERS = ReplicationFaults(crashes=2, power_failures=1, partings=2, expiries=1, deletions=1)
 SEEDS = [range(2), range(2, 12)]

@@ -4,14 +4,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from orderwire.ordering.pdu import Delivered, Sent
-from orderwire.research.sim.causal.run import CausalRun, simulate
-from orderwire.research.sim.causal.scenario import LivenessPhase
-from orderwire.research.sim.causal.scenarios import SCENARIOS
-from orderwire.research.sim.engine.clocks import BoundedClock
+from orderwire.messaging.causal.core.pdu import Delivered, Sent
 from orderwire.trace.events import EventKind
-from orderwire.verify.oracles.causal import vector_clock
-from orderwire.verify.oracles.history import rebuild
+from orderwire_lab.oracles.causal import vector_clock
+from orderwire_lab.oracles.history import rebuild
+from orderwire_lab.sim.causal.run import CausalRun, simulate
+from orderwire_lab.sim.causal.scenario import LivenessPhase
+from orderwire_lab.sim.causal.scenarios import SCENARIOS
+from orderwire_lab.sim.engine.clocks import BoundedClock
 
 ALGORITHM = st.sampled_from(["unordered", "fifo", "jang-delta"])
 SEED = st.integers(0, 1 << 32)

@@ -10,23 +10,23 @@ import pytest
 from order_harness.local_tasks import LocalSpread
 from protocol_harness import drawn_groups, random_runs
 
-from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.research.generators.synthetic import (
+from orderwire.audit.batch.audit import AuditOptions, _audit_run
+from orderwire.audit.batch.source import TableSource, settings_of
+from orderwire.audit.batch.total_audit import has_total_order
+from orderwire.audit.kernels.lives import lives_of
+from orderwire.audit.kernels.survey import SURVEYED, survey
+from orderwire.audit.kernels.violations import merge
+from orderwire.audit.report import TOTAL_ORDER_CHECKS, conclude, tally_found
+from orderwire.audit.split.run import SPLIT_NEEDED, audit_split
+from orderwire.audit.split.tasks import VIOLATIONS_TABLE, UnsplittableError
+from orderwire.audit.split.timelines import EVENTS
+from orderwire.trace.schema import table_from_events
+from orderwire_lab.generators.group_synthetic import GroupTraceSettings, synthetic_group
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import AuditOptions, _audit_run
-from orderwire.verify.batch.source import TableSource, settings_of
-from orderwire.verify.batch.total_audit import has_total_order
-from orderwire.verify.kernels.lives import lives_of
-from orderwire.verify.kernels.survey import SURVEYED, survey
-from orderwire.verify.kernels.violations import merge
-from orderwire.verify.report import TOTAL_ORDER_CHECKS, conclude, tally_found
-from orderwire.verify.split.run import SPLIT_NEEDED, audit_split
-from orderwire.verify.split.tasks import VIOLATIONS_TABLE, UnsplittableError
-from orderwire.verify.split.timelines import EVENTS
 
 SEEDS = range(100)
 HOUR_NS = 3_600 * 10**9

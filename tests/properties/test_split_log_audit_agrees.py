@@ -10,13 +10,13 @@ import pyarrow.parquet as pq
 import pytest
 from order_harness.local_tasks import LocalSpread
 
-from orderwire.verify.external import audit
-from orderwire.verify.external.audit import audit_events, named_violations
-from orderwire.verify.external.log import EventLog, LogFormat
-from orderwire.verify.external.reader import EventFile, pieces_of
-from orderwire.verify.split.log import audit_split_log, sorted_violations
-from orderwire.verify.split.log_rows import FilePiece, position_rows
-from orderwire.verify.split.tasks import VIOLATIONS_TABLE, UnsplittableError
+from orderwire.audit.external import audit
+from orderwire.audit.external.audit import audit_events, named_violations
+from orderwire.audit.external.log import EventLog, LogFormat
+from orderwire.audit.external.reader import EventFile, pieces_of
+from orderwire.audit.split.log import audit_split_log, sorted_violations
+from orderwire.audit.split.log_rows import FilePiece, position_rows
+from orderwire.audit.split.tasks import VIOLATIONS_TABLE, UnsplittableError
 
 SEEDS = range(100)
 LAYOUT = LogFormat(events={"ack": "ignore"})

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 from loopback import free_members
 
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
 
 

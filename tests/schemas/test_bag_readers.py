@@ -24,9 +24,9 @@ from bag_harness import (
 from mcap.writer import IndexType
 
 from orderwire import Fifo, Sample, Schema, TransientLocal
-from orderwire.bags.layout import MAGIC, BagError, layout_of
-from orderwire.bags.playback import open_bag
 from orderwire.cli.shell.mcap_files import McapRecorder, topic_of
+from orderwire.records.bags.layout import MAGIC, BagError, layout_of
+from orderwire.records.bags.playback import open_bag
 
 MESSAGES = [(f"/t{n % 2}", TEXT, 1_000 + n, text(n)) for n in range(60)]
 ROS1_MESSAGES = [(f"/t{n % 2}", ROS1_TEXT, 1_000 + n, ros1_text(n)) for n in range(60)]

@@ -14,9 +14,9 @@ from google.protobuf import descriptor_pb2, text_format
 from rosbags.typesys import Stores, get_typestore
 
 from orderwire import Schema, SchemaError
-from orderwire.schemas import FieldType, json_text, jsonable
-from orderwire.schemas.choice import Choice
-from orderwire.schemas.ros2 import Ros2Types
+from orderwire.records.schemas import FieldType, json_text, jsonable
+from orderwire.records.schemas.choice import Choice
+from orderwire.records.schemas.ros2 import Ros2Types
 
 SEPARATOR = "=" * 80 + "\n"
 CDR = b"\0\1\0\0"

@@ -23,7 +23,7 @@ from orderwire import (
     Topic,
     TransientLocal,
 )
-from orderwire.participant.routing import declared_schemas
+from orderwire.messaging.routing import declared_schemas
 
 OLD = Schema("v1", "json", "jsonschema", b"{}")
 NEW = Schema("v2", "json", "jsonschema", b'{"title":"%s"}' % (b"x" * 700_000))

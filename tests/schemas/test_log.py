@@ -28,9 +28,9 @@ from confluent_kafka.admin import (
 from polling import DEADLINE_S
 
 from orderwire import Participant, PersistenceError, Persistent, Schema, Topic, sync
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.persistence.records import HEADER, SCHEMA_HEADER
-from orderwire.persistence.schemas import SCHEMAS_TOPIC, LogSchemas, encode_schema, reference
+from orderwire.records.records import HEADER, SCHEMA_HEADER
+from orderwire.records.schema_topic import SCHEMAS_TOPIC, LogSchemas, encode_schema, reference
+from orderwire.server.broker import BrokerProcess
 
 IMU = Schema.from_ros2("sensor_msgs/msg/Imu")
 

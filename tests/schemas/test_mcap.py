@@ -16,11 +16,11 @@ from rosbags.rosbag2 import Writer as BagWriter
 from rosbags.typesys import Stores, get_typestore
 
 from orderwire import DeltaCausal, Fifo, Sample, Schema, Topic
-from orderwire.bags.blocks import SampleDetails
-from orderwire.bags.layout import BagError, layout_of
-from orderwire.bags.playback import open_bag
 from orderwire.cli.shell.mcap_files import McapRecorder, topic_name, topic_of
-from orderwire.participant.transient.history import META, TAG
+from orderwire.messaging.transient.history import META, TAG
+from orderwire.records.bags.blocks import SampleDetails
+from orderwire.records.bags.layout import BagError, layout_of
+from orderwire.records.bags.playback import open_bag
 
 CAUSAL = DeltaCausal(lifetime_ms=60_000)
 SAMPLES = [

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from rosbags.highlevel import AnyReader
 
 from orderwire import Fifo, Sample, Schema
-from orderwire.bags.playback import open_bag
 from orderwire.cli.shell.mcap_files import McapRecorder
+from orderwire.records.bags.playback import open_bag
 
 LINE = "=" * 80 + "\n"
 TEXT = Schema.from_ros2("std_msgs/msg/String")

@@ -8,11 +8,11 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Sample, Schema, TransientLocal
-from orderwire.bags.playback import open_bag
 from orderwire.cli.replay import write_bag
 from orderwire.cli.shell.mcap_files import McapRecorder
-from orderwire.participant.transient.history import META, TAG
-from orderwire.schemas.ros2 import Ros2Types
+from orderwire.messaging.transient.history import META, TAG
+from orderwire.records.bags.playback import open_bag
+from orderwire.records.schemas.ros2 import Ros2Types
 
 LATCHED = "- depth: 1\n  durability: 1\n"
 

@@ -6,10 +6,10 @@ import pytest
 from bag_harness import HUMBLE_RANGE, JAZZY_RANGE, RANGE, write_db3
 
 from orderwire import Schema, SchemaError
-from orderwire.bags.playback import open_bag
-from orderwire.bridges.dds.naming import Naming
-from orderwire.bridges.report import Report
-from orderwire.schemas.ros2 import Ros2Types
+from orderwire.recorder.dds.naming import Naming
+from orderwire.recorder.report import Report
+from orderwire.records.bags.playback import open_bag
+from orderwire.records.schemas.ros2 import Ros2Types
 
 CDR = b"\0\1\0\0"
 SIGN = "char grade\nwstring label\nwstring<=8[<=2] notes\nwstring[2] pair\nuint8 last\n"

@@ -5,9 +5,9 @@ import json
 
 import pytest
 
-from orderwire.schemas import SchemaError
-from orderwire.schemas.ros2 import Ros2Types
-from orderwire.schemas.ros2_description import TypeDescription
+from orderwire.records.schemas import SchemaError
+from orderwire.records.schemas.ros2 import Ros2Types
+from orderwire.records.schemas.ros2_description import TypeDescription
 
 FLOAT, CHAR, FIXED_STRING = 10, 13, 19
 

@@ -3,13 +3,13 @@
 import msgspec
 import pytest
 
-from orderwire.research.sim.causal.run import simulate
-from orderwire.research.sim.causal.scenarios import find_scenario
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.report import AuditReport
+from orderwire.audit.verdict import Verdict
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.report import AuditReport
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.sim.causal.run import simulate
+from orderwire_lab.sim.causal.scenarios import find_scenario
 
 SCENARIOS = ["s000-small", "lossy", "skewed", "partition", "churn", "swarm"]
 FAULTS = {

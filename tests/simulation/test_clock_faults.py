@@ -4,19 +4,19 @@ import pytest
 from msgspec.structs import replace
 
 from orderwire import Published
-from orderwire.kernel import LocalProtocolError, ms
-from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.ordering.clock_sync import ClockSync
-from orderwire.ordering.recovery import Recovering
-from orderwire.research.sim.causal.run import simulate
-from orderwire.research.sim.causal.scenario import CausalFaults, ClockFault, ClockFaults
-from orderwire.research.sim.causal.scenarios import SCENARIOS
-from orderwire.research.sim.engine.delays import Bimodal
-from orderwire.research.sim.engine.network import NetworkSettings
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.verdict import Verdict
+from orderwire.base import LocalProtocolError, ms
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
+from orderwire.messaging.causal.core.clock_sync import ClockSync
+from orderwire.messaging.causal.core.recovery import Recovering
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.sim.causal.run import simulate
+from orderwire_lab.sim.causal.scenario import CausalFaults, ClockFault, ClockFaults
+from orderwire_lab.sim.causal.scenarios import SCENARIOS
+from orderwire_lab.sim.engine.delays import Bimodal
+from orderwire_lab.sim.engine.network import NetworkSettings
 
 
 def works_without_a_lifetime(algorithm):

@@ -7,16 +7,16 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from orderwire.research.sim.causal.run import digest, simulate
-from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.trace.events import EventKind
+from orderwire_lab.sim.causal.run import digest, simulate
+from orderwire_lab.sim.causal.scenarios import SCENARIOS
 
 SEEDS = range(1, 9)
 SCRIPT = """
 import sys
 from msgspec.structs import replace
-from orderwire.research.sim.causal.run import simulate
-from orderwire.research.sim.causal.scenarios import SCENARIOS
+from orderwire_lab.sim.causal.run import simulate
+from orderwire_lab.sim.causal.scenarios import SCENARIOS
 for name in ("swarm", "s000-small"):
     for algorithm in ("unordered", "fifo", "jang-delta"):
         for seed in range(1, 6):

@@ -5,14 +5,14 @@ from functools import partial
 import msgspec
 from protocol_harness.recorded_domain import RecordedDomain, begin
 
-from orderwire.discovery.settings import LITERAL, DiscoverySettings
-from orderwire.kernel import NS_PER_S
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.report import AuditReport
+from orderwire.audit.verdict import Verdict
+from orderwire.base import NS_PER_S
+from orderwire.messaging.discovery.core.settings import LITERAL, DiscoverySettings
 from orderwire.trace.events import RunSettings
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.report import AuditReport
-from orderwire.verify.verdict import Verdict
 
 S = NS_PER_S
 

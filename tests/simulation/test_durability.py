@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from orderwire.persistence.merge import Merge
-from orderwire.research.sim.durability import DurabilityFaults, DurabilityRun
+from orderwire.records.merge import Merge
+from orderwire_lab.sim.durability import DurabilityFaults, DurabilityRun
 
 EVERYTHING = DurabilityFaults(writer_crashes=True, reader_crashes=True, outage=True, retention=True)
 CASES = {

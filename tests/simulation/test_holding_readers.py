@@ -16,8 +16,8 @@ from orderwire import (
     TransientLocal,
     Unordered,
 )
-from orderwire.aio.pubsub import backlog, channel
-from orderwire.participant.writer import write_with_backpressure
+from orderwire.messaging.transport import backlog, channel
+from orderwire.messaging.writer import write_with_backpressure
 
 TOPIC = Topic("t", Fifo())
 CAUSAL = Published(algorithm="kshemkalyani-singhal")

@@ -20,8 +20,8 @@ from orderwire import (
     Topic,
     Unordered,
 )
-from orderwire.aio.pubsub import channel
-from orderwire.participant.writer import write_with_backpressure
+from orderwire.messaging.transport import channel
+from orderwire.messaging.writer import write_with_backpressure
 
 CAUSAL = DeltaCausal(lifetime_ms=250)
 

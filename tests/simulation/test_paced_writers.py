@@ -6,8 +6,8 @@ import pytest
 from simulated_network import Link, simulate
 
 from orderwire import BufferFullError, Fifo, MessagesDroppedError, Topic
-from orderwire.aio.pubsub import channel
-from orderwire.participant.flow import pace
+from orderwire.messaging.flow import pace
+from orderwire.messaging.transport import channel
 
 TOPIC = Topic("t", Fifo())
 FRAME = bytes(300_000)

@@ -6,13 +6,13 @@ import pytest
 from msgspec.structs import replace
 from mutants.broken_twins import MUTANTS
 
-from orderwire.research.sim.causal.run import CausalRun, simulate
-from orderwire.research.sim.causal.scenarios import SCENARIOS
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.report import AuditReport
+from orderwire.audit.verdict import Verdict
 from orderwire.trace import table_from_events
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.report import AuditReport
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.sim.causal.run import CausalRun, simulate
+from orderwire_lab.sim.causal.scenarios import SCENARIOS
 
 ALL_CHECKS = AuditOptions(clocks=True)
 STEADY = SCENARIOS["swarm-steady"]

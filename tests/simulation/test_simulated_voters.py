@@ -6,8 +6,8 @@ from protocol_harness.paxos_search import DISAGREEMENT, TWO_LINEAGES, search
 from protocol_harness.simulated_voters import SESSION_NS, VoterGroup, random_faults
 from sweeps import swept
 
-from orderwire.kernel import ms
-from orderwire.ordering.total.voting.service import Fence, Outrank, RequestJoin, RequestLeave
+from orderwire.base import ms
+from orderwire.messaging.total.core.voting.service import Fence, Outrank, RequestJoin, RequestLeave
 
 SIZES = pytest.mark.parametrize("voters", ["abc", "abcde"])
 DISKS = pytest.mark.parametrize("has_disks", [False, True], ids=["memory", "disks"])

@@ -7,16 +7,16 @@ from msgspec.structs import replace
 from mutants.broken_bounded_twins import BOUNDED_MUTANTS, OWN
 from mutants.broken_twins import MUTANTS, Mutant
 
-from orderwire.kernel import ms, us
-from orderwire.ordering.catalog import ALGORITHMS, Algorithm
-from orderwire.ordering.settings import OrderingSettings
-from orderwire.research.sim.causal.run import simulate
-from orderwire.research.sim.causal.scenario import LivenessPhase, Scenario, Workload
-from orderwire.research.sim.causal.scenarios import SCENARIOS
-from orderwire.research.sim.engine.clocks import ClockSettings
-from orderwire.research.sim.engine.delays import Bimodal
-from orderwire.research.sim.engine.network import NetworkSettings
-from orderwire.verify.verdict import Verdict
+from orderwire.audit.verdict import Verdict
+from orderwire.base import ms, us
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm
+from orderwire.messaging.causal.core.settings import OrderingSettings
+from orderwire_lab.sim.causal.run import simulate
+from orderwire_lab.sim.causal.scenario import LivenessPhase, Scenario, Workload
+from orderwire_lab.sim.causal.scenarios import SCENARIOS
+from orderwire_lab.sim.engine.clocks import ClockSettings
+from orderwire_lab.sim.engine.delays import Bimodal
+from orderwire_lab.sim.engine.network import NetworkSettings
 
 SEEDS = range(1, 61)
 EXACT = {"expectation": "exact"}

@@ -12,11 +12,11 @@ import pytest
 from msgspec.structs import replace
 from sweeps import scaled
 
-from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.research.sim.causal.run import CausalRun, simulate
-from orderwire.research.sim.causal.scenario import Scenario
-from orderwire.research.sim.causal.scenarios import SCENARIOS
-from orderwire.verify.verdict import Verdict
+from orderwire.audit.verdict import Verdict
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
+from orderwire_lab.sim.causal.run import CausalRun, simulate
+from orderwire_lab.sim.causal.scenario import Scenario
+from orderwire_lab.sim.causal.scenarios import SCENARIOS
 
 SMALL_SEEDS = range(1, 81)
 SMALLER_SEEDS = range(1, 31)

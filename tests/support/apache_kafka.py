@@ -14,7 +14,7 @@ from loopback import free_members
 from maven import kafka_jars
 from polling import DEADLINE_S
 
-from orderwire.aio.child_process import reap, spawn
+from orderwire.net.child_process import reap, spawn
 
 PROPERTIES = """
 process.roles=broker,controller

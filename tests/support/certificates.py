@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import Any
 
-from orderwire.aio.net.identity import Identity
-from orderwire.aio.net.tls import Credentials
-from orderwire.aio.security import authority
+from orderwire.net.identity import Identity
+from orderwire.net.security import authority
+from orderwire.net.tls import Credentials
 
 
 class Authority:

@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.cluster.zookeeper import ClusterTimes, ClusterZookeeper
-from orderwire.aio.zookeeper.client import ClientSettings, SessionKey
+from orderwire.base import NS_PER_MS
+from orderwire.broker.cluster.zookeeper import ClusterTimes, ClusterZookeeper
 from orderwire.broker.coordination.layout import BrokerData
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import Elect
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.kernel import NS_PER_MS
+from orderwire.net.zookeeper.client import ClientSettings, SessionKey
 
 
 class RecordingListener:

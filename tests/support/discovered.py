@@ -8,10 +8,10 @@ from typing import Any
 
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.discovery.bootstrap import BootstrapServer
-from orderwire.discovery.settings import BootstrapSettings
+from orderwire.messaging.discovery.core.bootstrap import BootstrapServer
+from orderwire.messaging.discovery.core.settings import BootstrapSettings
+from orderwire.messaging.discovery.sockets.host import DiscoveryHost, monotonic_now
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
 
 Test = Callable[[], Coroutine[Any, Any, None]]
 

@@ -14,15 +14,15 @@ from typing import Any
 
 from polling import DEADLINE_S, NEVER_S
 
-from orderwire.aio.discovery.host import DiscoveryHost
-from orderwire.aio.discovery.settings import TransportSettings
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.net.tls import Credentials
-from orderwire.discovery.commands import Change, End, Gone, Start, Unreachable
-from orderwire.discovery.entrance import IdSource, SeedIdSource, ServerIdSource
-from orderwire.discovery.fdp import FdpNode
-from orderwire.discovery.settings import DiscoverySettings
-from orderwire.kernel import NS_PER_S
+from orderwire.base import NS_PER_S
+from orderwire.messaging.discovery.core.commands import Change, End, Gone, Start, Unreachable
+from orderwire.messaging.discovery.core.entrance import IdSource, SeedIdSource, ServerIdSource
+from orderwire.messaging.discovery.core.fdp import FdpNode
+from orderwire.messaging.discovery.core.settings import DiscoverySettings
+from orderwire.messaging.discovery.sockets.host import DiscoveryHost
+from orderwire.messaging.discovery.sockets.settings import TransportSettings
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
+from orderwire.net.tls import Credentials
 
 DOMAIN = "test"
 

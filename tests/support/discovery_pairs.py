@@ -2,10 +2,10 @@
 
 import pyarrow as pa
 
-from orderwire.verify.batch.discovery_audit import DiscoveryInput, read_share
-from orderwire.verify.batch.source import TraceSource
-from orderwire.verify.kernels.discovery_measures import PAIRS
-from orderwire.verify.kernels.discovery_share import pairs_of_share
+from orderwire.audit.batch.discovery_audit import DiscoveryInput, read_share
+from orderwire.audit.batch.source import TraceSource
+from orderwire.audit.kernels.discovery_measures import PAIRS
+from orderwire.audit.kernels.discovery_share import pairs_of_share
 
 
 def discovery_pairs(source: TraceSource, domain: DiscoveryInput) -> pa.Table:

@@ -20,8 +20,8 @@ from orderwire import (
     Topic,
     Unordered,
 )
-from orderwire.aio.net.addresses import join_address
-from orderwire.aio.total.relay import ChannelRelay
+from orderwire.messaging.total.sockets.relay import ChannelRelay
+from orderwire.net.addresses import join_address
 
 _ORDERS = {
     "unordered": Unordered(),

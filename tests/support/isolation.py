@@ -19,8 +19,8 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.chaos.namespaces import CLONE_NEWNET, OWN_NAMESPACE, in_namespace
-from orderwire.kernel.locks import wait_for_lock
+from orderwire.base.locks import wait_for_lock
+from orderwire_lab.chaos.namespaces import CLONE_NEWNET, OWN_NAMESPACE, in_namespace
 
 _SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
 _TASKS = Path("/proc/self/task")

@@ -28,8 +28,8 @@ from confluent_kafka.admin import (
 from loopback import free_members
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.child_process import reap, spawn
-from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.net.child_process import reap, spawn
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 ADMIN = "admin"
 MECHANISM = "SCRAM-SHA-256"

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.chaos import namespaces
+from orderwire_lab.chaos import namespaces
 
 INTERFACE = "eth0"
 FORWARDED = "filter hook forward priority 0"

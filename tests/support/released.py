@@ -24,11 +24,11 @@ from lake_harness.inline_spark import inline_spark
 from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Fifo
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.aio.security.authority import Authority
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
+from orderwire.net.security.authority import Authority
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.cluster import ClusterProcess
 
 FIXTURES = Path(__file__).parents[1] / "compat"
 CAPTURED_IN = Path("/srv/fixture")

@@ -16,7 +16,7 @@ from unittest.mock import patch
 from virtual_loop import VirtualLoop
 
 from orderwire import Participant
-from orderwire.aio.net.clock import GroupClock
+from orderwire.net.clock import GroupClock
 
 PORT = 7400
 MTU = 1500
@@ -237,7 +237,9 @@ def simulate_hosts(scenario, links):
         with (
             patch("select.poll", _Poll),
             patch.multiple(
-                "orderwire.aio.pubsub.endpoint", bind=loop.bind, datagram_bytes=lambda _: MTU - 28
+                "orderwire.messaging.transport.endpoint",
+                bind=loop.bind,
+                datagram_bytes=lambda _: MTU - 28,
             ),
         ):
             result = runner.run(main())

@@ -11,11 +11,11 @@ import pyarrow as pa
 from polling import DEADLINE_S
 
 from orderwire import TotalGroup, TotalGroupSettings, TotalMessage
-from orderwire.aio.total.relay import ChannelRelay, RelaySettings
-from orderwire.kernel import members_of
+from orderwire.base import members_of
+from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
 from orderwire.trace.events import EventKind
 from orderwire.trace.schema import events_from_table, table_from_events
-from orderwire.verify.oracles.selective_total import Logs
+from orderwire_lab.oracles.selective_total import Logs
 
 Id = tuple[int, int]
 """Source and number."""

@@ -13,7 +13,7 @@ from random import Random
 from words import stdin_commands
 
 from orderwire import LocalProtocolError, TotalGroup, TotalMessage, Trace
-from orderwire.kernel import members_of
+from orderwire.base import members_of
 
 
 async def main(zookeeper: str, name: str, least: int, log: Path, seed: str, folder: Path) -> None:

@@ -11,14 +11,14 @@ from typing import Any
 
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.net.addresses import join_address
-from orderwire.aio.total.relay import ChannelRelay
-from orderwire.aio.total.views import RelayPlace
-from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import open_source
-from orderwire.verify.oracles.selective_total import Logs
-from orderwire.verify.verdict import Verdict
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import open_source
+from orderwire.audit.verdict import Verdict
+from orderwire.messaging.total.sockets.relay import ChannelRelay
+from orderwire.messaging.total.sockets.views import RelayPlace
+from orderwire.net.addresses import join_address
+from orderwire.net.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
+from orderwire_lab.oracles.selective_total import Logs
 
 QUICK = ZookeeperServerSettings(tick_ms=100, session_ms_min=200)
 MEMBER = Path(__file__).parent / "total_view_member.py"

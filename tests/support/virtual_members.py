@@ -11,7 +11,7 @@ from unittest.mock import patch
 from polling import DEADLINE_S
 from virtual_loop import VirtualLoop
 
-from orderwire.aio.net.clock import GroupClock
+from orderwire.net.clock import GroupClock
 
 _WALL_ORIGIN_NS = 17 * 10**17
 
@@ -41,10 +41,10 @@ def run_virtually(work):
             return await work()
 
     with (
-        patch("orderwire.participant.participant.GroupClock", clock),
-        patch("orderwire.participant.discovery.discovering.monotonic_now", now_ns),
-        patch("orderwire.aio.discovery.host.monotonic_now", now_ns),
-        patch("orderwire.aio.discovery.bootstrap_service.monotonic_now", now_ns),
+        patch("orderwire.messaging.participant.GroupClock", clock),
+        patch("orderwire.messaging.discovery.discovering.monotonic_now", now_ns),
+        patch("orderwire.messaging.discovery.sockets.host.monotonic_now", now_ns),
+        patch("orderwire.messaging.discovery.sockets.bootstrap_service.monotonic_now", now_ns),
         patch("discovered.monotonic_now", now_ns),
         asyncio.Runner(loop_factory=_Loop) as runner,
     ):

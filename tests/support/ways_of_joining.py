@@ -11,7 +11,7 @@ from discovered import domain
 from loopback import free_members
 
 from orderwire import Participant
-from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 WAYS = ("local", "bootstrap", "interest-only", "seeds", "address", "zookeeper", "mdns")
 SECURED = [

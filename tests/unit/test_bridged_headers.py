@@ -1,4 +1,4 @@
-"""Only `persistence.bridged` and the adapters recognise a bridged system."""
+"""Only `records.bridged` and the adapters recognise a bridged system."""
 
 import ast
 import re
@@ -8,12 +8,12 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from orderwire.persistence import bridged
-from orderwire.persistence.records import HEADER, RecordHeader, encode_header
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.decoding.source_columns import source_columns
 from orderwire.pipeline.sequences.numbering import _Batch
+from orderwire.records import bridged
+from orderwire.records.records import HEADER, RecordHeader, encode_header
 
 SOURCE = Path(__file__).parents[2] / "src" / "orderwire"
 NAMES = "|".join(system.name for system in bridged.SYSTEMS)
@@ -72,7 +72,7 @@ def test_no_other_module_recognises_a_system():
         'kind == "ros2"',
         "rows.where(\"kind = 'dds'\")",
         'headers.get("dds-timestamp")',
-        "from orderwire.persistence.bridged import MQTT",
+        "from orderwire.records.bridged import MQTT",
         "bridged.DDS.number_header",
     ],
 )

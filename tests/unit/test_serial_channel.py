@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from orderwire.kernel import Broadcast, Effects, Indicate, Instant, ProcessId, Send
-from orderwire.ordering.total.pdu import Turn
-from orderwire.research.baselines.total.csn_pdu import KeepPlace
-from orderwire.research.sim.total.serial_channel import ChannelSettings, SerialChannel
+from orderwire.base import Broadcast, Effects, Indicate, Instant, ProcessId, Send
+from orderwire.messaging.total.core.pdu import Turn
+from orderwire_lab.baselines.total.csn_pdu import KeepPlace
+from orderwire_lab.sim.total.serial_channel import ChannelSettings, SerialChannel
 
 
 class Talker:

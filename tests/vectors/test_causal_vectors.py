@@ -13,13 +13,13 @@ from mutants.broken_bounded_twins import BOUNDED_MUTANTS
 from mutants.broken_twins import MUTANTS
 from protocol_harness.judging import broken
 
-from orderwire.cli.vectors import command
-from orderwire.ordering.catalog import ALGORITHMS, Algorithm
-from orderwire.research.sim.causal.schedule import replay
-from orderwire.research.sim.causal.vectors import read_scenario, schedule_of
-from orderwire.research.sim.vectors import check_paths
-from orderwire.verify.oracles.causal import violating_pairs
-from orderwire.verify.oracles.history import rebuild
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm
+from orderwire_lab.commands.vectors import command
+from orderwire_lab.oracles.causal import violating_pairs
+from orderwire_lab.oracles.history import rebuild
+from orderwire_lab.sim.causal.schedule import replay
+from orderwire_lab.sim.causal.vectors import read_scenario, schedule_of
+from orderwire_lab.sim.vectors import check_paths
 
 FOLDER = Path(__file__).parent / "causal"
 FILES = sorted(FOLDER.glob("*.json"))

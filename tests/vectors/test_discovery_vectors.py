@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from orderwire.research.sim.discovery.vectors import check_discovery
-from orderwire.research.sim.engine.vector_format import VectorError
-from orderwire.research.sim.vectors import check_paths
+from orderwire_lab.sim.discovery.vectors import check_discovery
+from orderwire_lab.sim.engine.vector_format import VectorError
+from orderwire_lab.sim.vectors import check_paths
 
 FOLDER = Path(__file__).parent / "discovery"
 FILES = sorted(FOLDER.glob("*.json"))
@@ -207,7 +207,7 @@ def test_an_internal_error_is_a_failed_check(
     def broken(raw: Any) -> list[str | None]:
         raise AssertionError("held twice")
 
-    monkeypatch.setattr("orderwire.research.sim.vectors.check_discovery", broken)
+    monkeypatch.setattr("orderwire_lab.sim.vectors.check_discovery", broken)
     report = check_paths([FOLDER / "14-bootstrap.json", FOLDER.parent / "causal"])
     (failure,) = report.failed
     assert failure.why.startswith("the check aborted: AssertionError: held twice (in broken")

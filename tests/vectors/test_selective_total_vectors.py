@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from orderwire.research.sim.engine.vector_format import VectorError
-from orderwire.research.sim.total.vectors import check_selective_total
-from orderwire.research.sim.vectors import check_paths
+from orderwire_lab.sim.engine.vector_format import VectorError
+from orderwire_lab.sim.total.vectors import check_selective_total
+from orderwire_lab.sim.vectors import check_paths
 
 FOLDER = Path(__file__).parent / "selective-total"
 FILES = sorted(FOLDER.glob("*.json"))

@@ -7,6 +7,7 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
+from orderwire.base import Instant
 from orderwire.broker.consumer_groups.coordinator import GroupCoordinator
 from orderwire.broker.consumer_groups.group_model import (
     DurableRecord,
@@ -43,7 +44,6 @@ from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import Outcome, Request
 from orderwire.broker.wire.records import KafkaRecord
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import Instant
 
 __all__ = [
     "GROUPS_CONFIGS",

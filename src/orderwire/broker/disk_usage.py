@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterator
 from enum import IntEnum
 from typing import Protocol
 
+from orderwire.base import NS_PER_S, Instant
+from orderwire.base.sizes import size_text
 from orderwire.broker.log import Refused
 from orderwire.broker.log.space import DiskSpace, Headroom
 from orderwire.broker.metadata.topics import KafkaTopic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.partitions import Partition
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_S, Instant
-from orderwire.kernel.sizes import size_text
 
 _LOW_PARTS = 5
 """The disk is low when less than this part of it is left…"""

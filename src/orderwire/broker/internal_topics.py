@@ -15,6 +15,8 @@ from typing import Generic, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError
+from orderwire.base.parsing import UNREADABLE
 from orderwire.broker.batch_copies import build_copies, records_and_losses
 from orderwire.broker.log import LogAppended, LogDamaged, Refused, StorageError, StorageFull
 from orderwire.broker.log.holes import clipped
@@ -38,8 +40,6 @@ from orderwire.broker.standalone_logs import StandaloneLogs
 from orderwire.broker.wire.batch import walk
 from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError
-from orderwire.kernel.parsing import UNREADABLE
 
 _READ_BYTES = 256 << 10
 REPLAY_RECORDS = 500

@@ -22,6 +22,8 @@ from contextlib import suppress
 from functools import partial
 from struct import Struct
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.commit import GroupCommit
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import (
@@ -43,8 +45,6 @@ from orderwire.broker.state import BrokerState, RemoveLogs, log_config
 from orderwire.broker.wire.produce_run import ProduceShape, produce_shape
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
 from orderwire.kafka.codec import skip_tags
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.errors import RemoteProtocolError
 
 __all__ = ["Broker", "GroupCommit", "OpenLog", "RemoveLogs", "log_config"]
 

@@ -1,6 +1,6 @@
 """Warnings that request handlers, which do no I/O, leave for the runtime to log."""
 
-from orderwire.kernel import NS_PER_S, Instant
+from orderwire.base import NS_PER_S, Instant
 
 _REPEAT_NS = 60 * NS_PER_S
 

@@ -7,9 +7,9 @@ from typing import Protocol
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.partitions import Parked
 from orderwire.broker.replies import Reply, Request
-from orderwire.kernel import NS_PER_MS, Instant
 
 _STALE_DEADLINES_MAX = 1_024
 """Stale deadlines are purged when the heap exceeds twice the parked requests by this many."""

@@ -2,13 +2,13 @@
 
 from typing import Protocol
 
+from orderwire.base import Instant
 from orderwire.broker.log import PartitionLog
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import Reply
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import Instant
 
 LEADER_EPOCH = 0
 """The leader epoch of a standalone broker, which holds no elections."""

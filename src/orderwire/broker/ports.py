@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol, TypeAlias
 
+from orderwire.base import Instant
 from orderwire.broker.disk_usage import DiskUsage
 from orderwire.broker.log import (
     LogConfig,
@@ -22,7 +23,6 @@ from orderwire.broker.replication.effects import Effects
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.settings import BrokerSettings
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import Instant
 
 DoAside: TypeAlias = Callable[
     [Callable[[], Any], Callable[[Any, Instant], None], Instant],

@@ -10,14 +10,14 @@ from struct import Struct
 
 import msgspec
 
+from orderwire.base import NS_PER_S, Instant
+from orderwire.base.caches import remember
 from orderwire.broker.metadata.dynamic_config import Quota
 from orderwire.broker.metadata.topic_config import INT32_MAX
 from orderwire.broker.replies import Client, Reply, framed
 from orderwire.kafka.api import Api
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
 from orderwire.kafka.parts import joined
-from orderwire.kernel import NS_PER_S, Instant
-from orderwire.kernel.caches import remember
 
 USER = "user"
 CLIENT_ID = "client-id"

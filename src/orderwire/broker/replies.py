@@ -6,11 +6,11 @@ from typing import Any
 
 import msgspec
 
+from orderwire.base import NS_PER_MS
 from orderwire.broker.response_errors import RESPONSE_ERRORS
 from orderwire.broker.security.login import ANONYMOUS, Login
 from orderwire.kafka.api import Api
 from orderwire.kafka.parts import Part
-from orderwire.kernel import NS_PER_MS
 
 NS_PER_FAILED_LOGIN = 100 * NS_PER_MS
 """The delay of the response to a failed login, which slows down password guessing."""

@@ -9,6 +9,7 @@ from weakref import ref
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
 from orderwire.broker.log import LogDamaged
 from orderwire.broker.log.checking import CheckedRange, checked
 from orderwire.broker.log.epochs import EpochHistory
@@ -17,7 +18,6 @@ from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import (
     PartitionOwner,
 )
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 PIECE_BYTES = 256 << 10
 """The size of one read. It doubles until a whole batch fits."""

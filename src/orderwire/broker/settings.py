@@ -2,11 +2,11 @@
 
 import msgspec
 
+from orderwire.base import NS_PER_S
 from orderwire.broker.consumer_groups.group_model import GroupSettings
 from orderwire.broker.flush import Flush
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.transactions.model import TransactionSettings
-from orderwire.kernel import NS_PER_S
 
 
 class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol, TypeAlias
 
+from orderwire.base import Instant
 from orderwire.broker.log import LogConfig, LogDamaged, PartitionLog, StorageError, StorageFull
 from orderwire.broker.metadata.topics import KafkaTopic, TopicStore
 from orderwire.broker.operator_warnings import OperatorWarnings
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import DoAside
-from orderwire.kernel import Instant
 
 OpenLog: TypeAlias = Callable[[KafkaTopic, int, LogConfig], PartitionLog]
 """Opens or creates the log of one partition."""

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.compaction.cleaner import Cleaner
 from orderwire.broker.compaction.trimming import is_trimmable
 from orderwire.broker.consumer_groups.group_model import GroupEffects
@@ -56,7 +57,6 @@ from orderwire.broker.transactions.service import TransactionService
 from orderwire.broker.wire.batch import HEADER_BYTES
 from orderwire.broker.wire.compression import Compression
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, Instant
 
 _CODECS = {each.name.lower(): each for each in Compression} | {"uncompressed": Compression.NONE}
 _INDEX_INTERVAL_BYTES_MAX = 64 << 10

@@ -12,11 +12,11 @@ from collections.abc import Iterable, Iterator
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
+from orderwire.base import NS_PER_S, Instant, RemoteProtocolError
+from orderwire.base.caches import remember
 from orderwire.broker.wire.batch import HEADER_BYTES, BatchHeader, walk
 from orderwire.broker.wire.compression import decompress
 from orderwire.broker.wire.records import KafkaRecord, records_of_batch
-from orderwire.kernel import NS_PER_S, Instant, RemoteProtocolError
-from orderwire.kernel.caches import remember
 
 FENCE_NS = 3_600 * NS_PER_S
 """Longer than TCP retransmits a request, and than a cut-off member considers itself a member."""

@@ -5,19 +5,19 @@ from pathlib import Path
 
 import click
 
-from orderwire.aio.discovery.bootstrap_service import BootstrapService
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.monitoring.families import MetricSource
-from orderwire.aio.net.addresses import looked_up
+from orderwire.base import NS_PER_S
+from orderwire.base.open_files import raise_limit
 from orderwire.cli.options.joining import DEFAULT_DOMAIN
 from orderwire.cli.options.protection import check_listen, credentials, protected
 from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
-from orderwire.discovery.settings import ID_SPACE_MAX, BootstrapSettings
-from orderwire.kernel import NS_PER_S
-from orderwire.kernel.open_files import raise_limit
+from orderwire.messaging.discovery.core.settings import ID_SPACE_MAX, BootstrapSettings
+from orderwire.messaging.discovery.sockets.bootstrap_service import BootstrapService
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
+from orderwire.net.addresses import looked_up
+from orderwire.net.monitoring.families import MetricSource
 
 DEFAULT_ADDRESS = "127.0.0.1:7400"
 

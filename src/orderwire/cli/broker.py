@@ -11,18 +11,18 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.aio.monitoring.families import MetricSource
-from orderwire.aio.net.addresses import is_loopback, join_address
-from orderwire.aio.server.cluster_member import ClusterJoining
-from orderwire.aio.server.limits import BrokerLimits
-from orderwire.aio.server.metrics import BrokerMetrics
-from orderwire.aio.server.server import BrokerServer
+from orderwire.base import NS_PER_MS, NS_PER_S
+from orderwire.base.errors import LocalProtocolError, OrderwireError
 from orderwire.broker.consumer_groups.group_model import GroupSettings
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.broker.flush import Flush
 from orderwire.broker.health import offline_partitions
 from orderwire.broker.metadata.topic_config import check_configs
 from orderwire.broker.metadata.topics import TopicSettings
+from orderwire.broker.server.cluster_member import ClusterJoining
+from orderwire.broker.server.limits import BrokerLimits
+from orderwire.broker.server.metrics import BrokerMetrics
+from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions.model import TransactionSettings
 from orderwire.cli.options.broker_security import security_of, security_options
@@ -33,8 +33,8 @@ from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, progress
 from orderwire.cli.shell.running import end_with_input
-from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.kernel.errors import LocalProtocolError, OrderwireError
+from orderwire.net.addresses import is_loopback, join_address
+from orderwire.net.monitoring.families import MetricSource
 
 _GROUPS = GroupSettings()
 _NS_PER_MINUTE = 60 * NS_PER_S

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import click
 
-from orderwire.aio.net.identity import Identity
-from orderwire.aio.security.authority import CA_DAYS, LOOPBACK_HOSTS, Authority, check_request
+from orderwire.base import LocalProtocolError
+from orderwire.base.patterns import Pattern
 from orderwire.cli.shell.names import warn_of_literal_wildcards
 from orderwire.cli.shell.output import emit
-from orderwire.kernel import LocalProtocolError
-from orderwire.kernel.patterns import Pattern
+from orderwire.net.identity import Identity
+from orderwire.net.security.authority import CA_DAYS, LOOPBACK_HOSTS, Authority, check_request
 
 
 @click.command(epilog="Example:  orderwire certs keys camera --publish 'video/**'")

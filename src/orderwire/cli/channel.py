@@ -8,18 +8,18 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from orderwire.aio.monitoring.families import Family, MetricSource, by, counter, gauge
-from orderwire.aio.net.addresses import is_wildcard, join_address, looked_up, split_address
-from orderwire.aio.net.datagram import Address
-from orderwire.aio.total.relay import ChannelRelay, RelaySettings
-from orderwire.aio.zookeeper.access import GROUP_SESSION_MS, SESSION_MS_MIN
+from orderwire.base import NS_PER_MS, LocalProtocolError
 from orderwire.cli.options.protection import check_listen, credentials, protected
 from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import end_with_input, run_until_stopped
-from orderwire.kernel import NS_PER_MS, LocalProtocolError
+from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
+from orderwire.net.addresses import is_wildcard, join_address, looked_up, split_address
+from orderwire.net.datagram import Address
+from orderwire.net.monitoring.families import Family, MetricSource, by, counter, gauge
+from orderwire.net.zookeeper.access import GROUP_SESSION_MS, SESSION_MS_MIN
 
 DEFAULT_ADDRESS = "127.0.0.1:7500"
 
@@ -168,8 +168,8 @@ def command(
             place = None
             if zookeeper is not None:
                 # Only these need the `zookeeper` extra.
-                from orderwire.aio.total.views import RelayPlace
-                from orderwire.aio.zookeeper.client import ClientSettings, ZkSession
+                from orderwire.messaging.total.sockets.views import RelayPlace
+                from orderwire.net.zookeeper.client import ClientSettings, ZkSession
 
                 relay.reuses_ids = True
                 client = ClientSettings(session_ns=session_ms * NS_PER_MS)

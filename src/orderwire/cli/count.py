@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING
 import click
 from rich.table import Table
 
+from orderwire.base.tabular.locations import locate
+from orderwire.base.text import decode_text
 from orderwire.cli.options.address import source_argument
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON, MASTER, session
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit_json, plain_console, progress
-from orderwire.kernel.text import decode_text
 from orderwire.pipeline.analysis.text_count import TextCounts, count_text, total
-from orderwire.tabular.locations import locate
 
 if TYPE_CHECKING:
     from orderwire.pipeline.analysis.text import TextResult, TextWindow

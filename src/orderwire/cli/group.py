@@ -5,10 +5,10 @@ from pathlib import Path
 
 import click
 
-from orderwire.aio.total.voter_file import VoterFile, groups_in
+from orderwire.base import LocalProtocolError
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, escape_controls
-from orderwire.kernel import LocalProtocolError
+from orderwire.messaging.total.sockets.voter_file import VoterFile, groups_in
 
 
 @click.group()

@@ -10,11 +10,11 @@ from typing import Any
 import click
 
 from orderwire._compiled import why_interpreted
+from orderwire.base.extras import advice, release
+from orderwire.base.systems import require_posix
 from orderwire.cli.options.paths import require_local_paths
 from orderwire.cli.shell.help import HELP_ALL, add_help_forms, help_all_option, shows_all
 from orderwire.cli.shell.output import printable
-from orderwire.kernel.extras import advice, release
-from orderwire.kernel.systems import require_posix
 
 COMMANDS: Mapping[str, str] = {
     "audit": "Check a trace, a replication history or another system's log.",

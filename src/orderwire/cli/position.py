@@ -7,7 +7,7 @@ import click
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, escape_controls
 from orderwire.cli.topic import Servers, _json, _servers
-from orderwire.persistence.marks import PAGE_GROUP, is_position
+from orderwire.records.marks import PAGE_GROUP, is_position
 
 
 @click.group()

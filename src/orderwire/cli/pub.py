@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from orderwire.aio.waiting import first_of
+from orderwire.base.names import topic_name
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.persistence import (
@@ -22,13 +22,13 @@ from orderwire.cli.shell.names import bridged_name
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit_json, progress
 from orderwire.cli.shell.pubsub import SILENT_WAIT_S, either_name, joined
 from orderwire.cli.shell.running import run_until_stopped
-from orderwire.kernel.names import topic_name
+from orderwire.messaging.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE
+from orderwire.messaging.discovery.adoption import order_from_key
+from orderwire.messaging.subscriptions import ANY_DOMAIN, REQUESTS
+from orderwire.net.waiting import first_of
 from orderwire.participant import Fifo, Order, Participant, SelectiveTotal, Topic, Writer
-from orderwire.participant.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE
-from orderwire.participant.discovery.adoption import order_from_key
-from orderwire.participant.subscriptions import ANY_DOMAIN, REQUESTS
-from orderwire.persistence.durability import Persistent, TransientLocal, Volatile
-from orderwire.schemas import Schema
+from orderwire.records.durability import Persistent, TransientLocal, Volatile
+from orderwire.records.schemas import Schema
 
 _RANKS = {"volatile": VOLATILE, "transient-local": TRANSIENT_LOCAL, "persistent": PERSISTENT}
 

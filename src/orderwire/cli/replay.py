@@ -10,10 +10,8 @@ from typing import NamedTuple
 import click
 import msgspec
 
-from orderwire.aio.waiting import first_of
-from orderwire.bags.files import HEAD_BYTES, is_bag_content, is_bag_name
-from orderwire.bags.layout import BagChannel
-from orderwire.bags.playback import McapBag, RosBag, open_bag
+from orderwire.base import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
+from orderwire.base.patterns import Pattern
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.mcap_files import LastValueKeys, topic_name, topic_of
@@ -21,15 +19,17 @@ from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit_json, escape_controls, progress
 from orderwire.cli.shell.pubsub import joined, wait_for_readers
 from orderwire.cli.shell.running import run_until_stopped
-from orderwire.kernel import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
-from orderwire.kernel.patterns import Pattern
-from orderwire.ordering.catalog import algorithm
+from orderwire.messaging.causal.core.catalog import algorithm
+from orderwire.messaging.qos import Order
+from orderwire.messaging.recording import Recording
+from orderwire.messaging.routing.order_keys import order_name
+from orderwire.net.waiting import first_of
 from orderwire.participant import Participant, Topic, TransientLocal, Writer
-from orderwire.participant.qos import Order
-from orderwire.participant.recording import Recording
-from orderwire.participant.routing.order_keys import order_name
-from orderwire.persistence.records import TYPE_HASH_HEADER, TYPE_VERIFIED
-from orderwire.schemas.verification import definition_hash
+from orderwire.records.bags.files import HEAD_BYTES, is_bag_content, is_bag_name
+from orderwire.records.bags.layout import BagChannel
+from orderwire.records.bags.playback import McapBag, RosBag, open_bag
+from orderwire.records.records import TYPE_HASH_HEADER, TYPE_VERIFIED
+from orderwire.records.schemas.verification import definition_hash
 
 _HINT = "; select topics with --topic, or skip the wait with --wait-readers 0"
 _SKIPPED = "skipped {} messages of {!r}: {}"

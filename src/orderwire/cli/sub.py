@@ -5,7 +5,8 @@ import sys
 
 import click
 
-from orderwire.aio.waiting import first_of
+from orderwire.base.patterns import Patterns
+from orderwire.base.timestamps import parse_iso
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.participant import SamplePrinter
 from orderwire.cli.shell.help import SectionedCommand
@@ -13,11 +14,10 @@ from orderwire.cli.shell.names import EXCLUDE, bridged_name, reader_pattern
 from orderwire.cli.shell.output import EXIT_GOOD, progress
 from orderwire.cli.shell.pubsub import either_name, joined, report_incompatible
 from orderwire.cli.shell.running import run_until_stopped
-from orderwire.kernel.patterns import Patterns
-from orderwire.kernel.timestamps import parse_iso
+from orderwire.messaging.subscriber.commands import adopt_writers, subscribe
+from orderwire.net.waiting import first_of
 from orderwire.participant import Reader, Sample
-from orderwire.participant.subscriber.commands import adopt_writers, subscribe
-from orderwire.persistence.durability import Position, Start
+from orderwire.records.durability import Position, Start
 
 COMMIT_INTERVAL_S = 5.0
 COMMIT_TIMEOUT_S = 30.0

@@ -9,10 +9,8 @@ from typing import Any
 
 import click
 
-from orderwire.aio.launch.console import CONSOLE_LISTEN
-from orderwire.aio.monitoring.families import MetricSource
-from orderwire.aio.net.addresses import is_loopback, split_address
-from orderwire.aio.net.deployment import DEFAULT_DOMAIN, address_from_environment
+from orderwire.base import LocalProtocolError
+from orderwire.base.patterns import Pattern
 from orderwire.cli.options.broker_security import read_users
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.gauges import checked_gauges, gauge_options
@@ -24,12 +22,14 @@ from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.names import warn_of_literal_wildcards
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json
 from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
-from orderwire.kernel import LocalProtocolError
-from orderwire.kernel.patterns import Pattern
-from orderwire.participant.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
-from orderwire.web.app import Console, ConsoleSettings
-from orderwire.web.gauges.selection import SERIES_MAX
-from orderwire.web.server import serving
+from orderwire.messaging.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
+from orderwire.net.addresses import is_loopback, split_address
+from orderwire.net.deployment import DEFAULT_DOMAIN, address_from_environment
+from orderwire.net.monitoring.families import MetricSource
+from orderwire.server.console.app import Console, ConsoleSettings
+from orderwire.server.console.gauges.selection import SERIES_MAX
+from orderwire.server.console.server import serving
+from orderwire.server.console_process import CONSOLE_LISTEN
 
 JOIN_S = 5.0
 """The page reports discovery as unavailable after this time."""

@@ -8,20 +8,20 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.aio.monitoring.families import Family, MetricSource, counter, gauge
-from orderwire.aio.net.addresses import PORT_MAX, is_loopback
-from orderwire.aio.zookeeper.ensemble import EnsembleMember
-from orderwire.aio.zookeeper.server import (
+from orderwire.cli.options.protection import credentials, protected
+from orderwire.cli.options.server import monitor, server_command
+from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
+from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.net.addresses import PORT_MAX, is_loopback
+from orderwire.net.monitoring.families import Family, MetricSource, counter, gauge
+from orderwire.net.zookeeper.ensemble import EnsembleMember
+from orderwire.net.zookeeper.server import (
     HEAP_MIB,
     ManagedZookeeper,
     ZookeeperServerSettings,
     ZookeeperTls,
     managed_zookeeper,
 )
-from orderwire.cli.options.protection import credentials, protected
-from orderwire.cli.options.server import monitor, server_command
-from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
-from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
 
 _LOOK_S = 0.5
 

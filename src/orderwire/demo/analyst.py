@@ -15,6 +15,9 @@ from pathlib import Path
 
 import msgspec
 
+from orderwire.audit.pages.discovery_figure import known_of
+from orderwire.audit.pages.space_time import Inversion, MessageKey, clearest_inversion
+from orderwire.base import ms
 from orderwire.demo.cell.incident import investigate
 from orderwire.demo.cell.messages import Shift
 from orderwire.demo.chat_log import ChatContents, chat_summary
@@ -38,7 +41,6 @@ from orderwire.demo.settings import (
     TRACE_TOPIC,
     AnalystSettings,
 )
-from orderwire.kernel import ms
 from orderwire.pipeline.analysis.audit.audited_ingest import start_audited_ingest
 from orderwire.pipeline.analysis.audit.jobs import SparkAudit, audit_files, audit_source
 from orderwire.pipeline.analysis.audit.live import LiveAudit
@@ -53,8 +55,6 @@ from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.spark.failures import cause_of
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.report.discovery_figure import known_of
-from orderwire.report.space_time import Inversion, MessageKey, clearest_inversion
 from orderwire.trace.events import Event
 
 APPLICATION = "demo"

@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
-from orderwire.report.html import Table
-from orderwire.verify.replicated.audit import HistoryReport
-from orderwire.verify.report import RunReport
+from orderwire.audit.pages.html import Table
+from orderwire.audit.replicated.audit import HistoryReport
+from orderwire.audit.report import RunReport
 
 _COLUMNS = {
     "id": "check",

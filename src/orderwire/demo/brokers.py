@@ -9,16 +9,16 @@ from pathlib import Path
 from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AdminClient
 
-from orderwire.aio.cluster.status import ask_status
-from orderwire.aio.launch.local_cluster import LocalCluster, start_cluster
-from orderwire.aio.launch.service import ChildError
-from orderwire.aio.net.kafka_reader import NO_END, KafkaReader
+from orderwire.audit.replicated.history import write_history
+from orderwire.base import OrderwireError
+from orderwire.broker.cluster.status import ask_status
 from orderwire.broker.replication.settings import Mode
 from orderwire.demo.evidence import folder_name
 from orderwire.demo.history import BrokerLife, Moved, ProducedMessage, WatermarkSample, histories
 from orderwire.demo.replicas import FoundReplicas, Places, found_partitions
-from orderwire.kernel import OrderwireError
-from orderwire.verify.replicated.history import write_history
+from orderwire.kafka.clients.reader import NO_END, KafkaReader
+from orderwire.server.local_cluster import LocalCluster, start_cluster
+from orderwire.server.service import ChildError
 
 REPLICAS = 3
 KILL_AFTER_S = 3.0

@@ -11,14 +11,14 @@ from zlib import crc32
 
 import msgspec
 
-from orderwire.aio.launch.service import ChildError
+from orderwire.audit.logs.report import LogReport
 from orderwire.demo.member import turn_of
 from orderwire.demo.settings import CHAT_TOPIC, LIFETIME_MS, ORDERED
 from orderwire.participant import DeltaCausal, Participant, Sample
 from orderwire.pipeline.log.client import ReadLimits
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange
-from orderwire.verify.logs.report import LogReport
+from orderwire.server.service import ChildError
 
 READ_SECONDS_MAX = 60
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from orderwire.report.html import Section, Table
+from orderwire.audit.pages.html import Section, Table
 
 SHOWN_MAX = 8
 _TEXT_MAX = 80

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from orderwire.aio.launch.service import LINE_BYTES_MAX, ChildProcess
+from orderwire.server.service import LINE_BYTES_MAX, ChildProcess
 
 STOP_SECONDS_MAX = 5.0
 

@@ -8,9 +8,6 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.net.impairment import Impairment
 from orderwire.demo.children import Child
 from orderwire.demo.script import MEMBER_NAMES
 from orderwire.demo.settings import (
@@ -22,8 +19,11 @@ from orderwire.demo.settings import (
     settle_s,
 )
 from orderwire.demo.sightings import VIEW, DiscoverySightings, DiscoveryTimes
-from orderwire.discovery.bootstrap import BootstrapServer
-from orderwire.discovery.settings import BootstrapSettings
+from orderwire.messaging.discovery.core.bootstrap import BootstrapServer
+from orderwire.messaging.discovery.core.settings import BootstrapSettings
+from orderwire.messaging.discovery.sockets.host import DiscoveryHost, monotonic_now
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
+from orderwire.net.impairment import Impairment
 
 READY_SECONDS_MAX = 40.0
 TALK_SECONDS_MAX = 150.0

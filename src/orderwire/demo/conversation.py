@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
+from orderwire.base import Instant
 from orderwire.demo.script import Room
-from orderwire.kernel import Instant
 
 Turn = tuple[int, int]
 """A room's index in the script and an utterance's index in the room."""

@@ -5,23 +5,23 @@ from typing import Any
 
 import msgspec
 
+from orderwire.audit.pages.discovery_cost import hops_of
+from orderwire.audit.pages.discovery_figure import KnownPeers
+from orderwire.audit.pages.space_time import Inversion
+from orderwire.audit.report import AuditReport, RunReport
+from orderwire.audit.verdict import Verdict
+from orderwire.base import NS_PER_MS
 from orderwire.demo.cell.incident import Incident, incident_failures, incident_summary
 from orderwire.demo.chat_log import ChatLog, chat_failures
 from orderwire.demo.chat_order import ChatOrder
 from orderwire.demo.floor import FoundFloor, floor_holds
 from orderwire.demo.replicas import FoundReplicas, replicas_hold
 from orderwire.demo.settings import CONTROL, DISCOVERY, ORDERED
-from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.analysis.excerpts import DelayBucket
 from orderwire.pipeline.analysis.metrics_model import RunMetrics
 from orderwire.pipeline.analysis.text import TextResult
 from orderwire.pipeline.analysis.text_count import TextCounts
-from orderwire.report.discovery_cost import hops_of
-from orderwire.report.discovery_figure import KnownPeers
-from orderwire.report.space_time import Inversion
 from orderwire.trace.events import Event
-from orderwire.verify.report import AuditReport, RunReport
-from orderwire.verify.verdict import Verdict
 
 CONTINUATION_MASK, CONTINUATION_BITS = 0xC0, 0x80
 

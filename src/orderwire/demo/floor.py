@@ -7,7 +7,11 @@ from typing import Any
 
 import msgspec
 
-from orderwire.aio.launch.service import server_command
+from orderwire.audit.pages.html import Section, Table
+from orderwire.audit.report import RunReport
+from orderwire.audit.verdict import Verdict
+from orderwire.base import NS_PER_S
+from orderwire.base.patterns import Pattern
 from orderwire.demo.audits import audit_told, checks_table
 from orderwire.demo.children import Child
 from orderwire.demo.settings import (
@@ -18,11 +22,7 @@ from orderwire.demo.settings import (
     PriceUpdate,
     TraderSettings,
 )
-from orderwire.kernel import NS_PER_S
-from orderwire.kernel.patterns import Pattern
-from orderwire.report.html import Section, Table
-from orderwire.verify.report import RunReport
-from orderwire.verify.verdict import Verdict
+from orderwire.server.service import server_command
 
 READY_SECONDS_MAX = 120.0
 """Long, because Spark starts at the same time."""
@@ -204,8 +204,8 @@ def floor_sections(told: dict[str, Any], found: FoundFloor, figures: Path) -> li
 
 def _draw(found: FoundFloor, figures: Path) -> Path:
     # Only the process that writes the report needs Matplotlib.
-    from orderwire.report.order_figure import Handed, order_figure
-    from orderwire.report.style import save
+    from orderwire.audit.pages.order_figure import Handed, order_figure
+    from orderwire.audit.pages.style import save
 
     first_ns = min((log[0].time_ns for log in found.logs.values() if log), default=found.killed_ns)
     logs = {

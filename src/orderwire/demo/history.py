@@ -16,6 +16,8 @@ from pathlib import Path
 
 import msgspec
 
+from orderwire.audit.replicated.history import PartitionEvents
+from orderwire.audit.replicated.merge import Noted, merged
 from orderwire.demo.evidence import LoggedEvent, ReplicaContents, find, notes_of, partition_folder
 from orderwire.trace.replication_events import (
     Acknowledged,
@@ -30,8 +32,6 @@ from orderwire.trace.replication_events import (
     Requested,
     Settled,
 )
-from orderwire.verify.replicated.history import PartitionEvents
-from orderwire.verify.replicated.merge import Noted, merged
 
 NOT_TOLD = -2
 """Placeholder offset for a message that was acknowledged without one."""

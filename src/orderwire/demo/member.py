@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 from confluent_kafka import Producer
 
+from orderwire.base import Instant, ProcessId, ms
 from orderwire.demo.children import Parent
 from orderwire.demo.conversation import Conversation, Turn
 from orderwire.demo.script import Room, listeners, read_text, write_script
@@ -27,7 +28,7 @@ from orderwire.demo.settings import (
     trace_of,
 )
 from orderwire.demo.sightings import VIEW
-from orderwire.kernel import Instant, ProcessId, ms
+from orderwire.messaging.qos import Order
 from orderwire.participant import (
     DeltaCausal,
     Participant,
@@ -35,8 +36,7 @@ from orderwire.participant import (
     Topic,
     Unordered,
 )
-from orderwire.participant.qos import Order
-from orderwire.persistence.durability import Durability, Persistent, Volatile
+from orderwire.records.durability import Durability, Persistent, Volatile
 
 MATCH_SECONDS_MAX = 30
 FLUSH_SECONDS_MAX = 5

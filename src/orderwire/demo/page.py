@@ -5,6 +5,18 @@ from typing import Any
 
 import numpy as np
 
+from orderwire.audit.pages.discovery_cost import pairs_figure, traffic_figure
+from orderwire.audit.pages.discovery_figure import discovery_figure
+from orderwire.audit.pages.figures import (
+    LatencyHistogram,
+    control_bytes_figure,
+    delay_figure,
+    member_share_figure,
+)
+from orderwire.audit.pages.html import Headline, Section, Table, write_report
+from orderwire.audit.pages.space_time import space_time_figure
+from orderwire.audit.pages.style import save
+from orderwire.base import NS_PER_S
 from orderwire.demo.audits import checks_table
 from orderwire.demo.cell.page import incident_sections, incident_verdicts
 from orderwire.demo.chat_log import chat_failures
@@ -13,22 +25,10 @@ from orderwire.demo.findings import DemoFindings, control_bytes, summary
 from orderwire.demo.floor import floor_holds, floor_sections
 from orderwire.demo.replicas import replica_sections, replicas_hold
 from orderwire.demo.settings import CONTROL, DISCOVERY, LIFETIME_MS, ORDERED, AnalystSettings
-from orderwire.kernel import NS_PER_S
-from orderwire.report.discovery_cost import pairs_figure, traffic_figure
-from orderwire.report.discovery_figure import discovery_figure
-from orderwire.report.figures import (
-    LatencyHistogram,
-    control_bytes_figure,
-    delay_figure,
-    member_share_figure,
-)
-from orderwire.report.html import Headline, Section, Table, write_report
-from orderwire.report.space_time import space_time_figure
-from orderwire.report.style import save
 
 
 def write_page(folder: Path, settings: AnalystSettings, found: DemoFindings) -> Path:
-    """Write figures (SVG, PNG) and `report.html` into the folder; return the page's path."""
+    """Write figures (SVG, PNG) and `audit.pages.html` into the folder; return the page's path."""
     path = folder / "report.html"
     told = summary(found, path)
     figures = folder / "figures"

@@ -5,10 +5,10 @@ from typing import Any
 
 import msgspec
 
+from orderwire.audit.pages.html import Section, Table
+from orderwire.audit.replicated.audit import HistoryReport
+from orderwire.audit.verdict import Verdict
 from orderwire.demo.audits import audit_told, checks_table
-from orderwire.report.html import Section, Table
-from orderwire.verify.replicated.audit import HistoryReport
-from orderwire.verify.verdict import Verdict
 
 Places = dict[tuple[str, int], dict[int, dict[str, Any]]]
 """The status of each partition, by (topic, partition) and then by broker."""

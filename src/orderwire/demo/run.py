@@ -13,8 +13,6 @@ import msgspec
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
 
-from orderwire.aio.child_process import reap_async, spawn_async
-from orderwire.aio.launch.service import ChildError
 from orderwire.demo.brokers import REPLICAS, DemoBrokers
 from orderwire.demo.chat_log import read_chat
 from orderwire.demo.children import Child
@@ -36,7 +34,9 @@ from orderwire.demo.settings import (
     TRACE_TOPIC,
     AnalystSettings,
 )
-from orderwire.persistence.names import ALIASES_TOPIC
+from orderwire.net.child_process import reap_async, spawn_async
+from orderwire.records.names import ALIASES_TOPIC
+from orderwire.server.service import ChildError
 
 _FIRST_RESULT_MESSAGES = 1_000
 """Chat messages sent before the first comparison of the two groups is printed."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from orderwire.kernel.text import decode_text
+from orderwire.base.text import decode_text
 
 TEXT_BYTES_MAX = 32 * 1024 * 1024
 UTTERANCE_BYTES_MAX = 16 * 1024

@@ -2,11 +2,11 @@
 
 import msgspec
 
-from orderwire.aio.net.impairment import Impairment
-from orderwire.discovery.settings import FEW_MESSAGES
-from orderwire.kernel import NS_PER_S, ms
+from orderwire.base import NS_PER_S, ms
+from orderwire.messaging.discovery.core.settings import FEW_MESSAGES
+from orderwire.messaging.discovery.trace import DISCOVERY_RUN, discovery_run
+from orderwire.net.impairment import Impairment
 from orderwire.participant import Trace
-from orderwire.participant.discovery.trace import DISCOVERY_RUN, discovery_run
 
 LIFETIME_MS = 250
 """Δ of both groups: the video conference of Jang et al.  [S000:sec.2.2]"""

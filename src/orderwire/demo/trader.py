@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from orderwire.base import NS_PER_MS
 from orderwire.demo.children import Parent
 from orderwire.demo.settings import (
     BOOK,
@@ -18,7 +19,6 @@ from orderwire.demo.settings import (
     PriceUpdate,
     TraderSettings,
 )
-from orderwire.kernel import NS_PER_MS
 from orderwire.participant import Participant, Sample, SelectiveTotal, Topic, Trace, Writer
 
 

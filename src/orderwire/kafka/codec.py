@@ -7,9 +7,9 @@ anything is sliced, looped over or allocated.
 import struct
 from collections.abc import Sequence
 
+from orderwire.base.errors import LocalProtocolError, RemoteProtocolError
+from orderwire.base.wire import encode_varint
 from orderwire.kafka.parts import Buffer, Part, joined
-from orderwire.kernel.errors import LocalProtocolError, RemoteProtocolError
-from orderwire.kernel.wire import encode_varint
 
 ZERO_UUID = bytes(16)
 """How Kafka writes "no UUID"."""

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from orderwire.kernel.errors import LocalProtocolError
+from orderwire.base.errors import LocalProtocolError
 
 Buffer = bytes | bytearray | memoryview
 """Bytes in memory.  A decoded message holds views into the caller's buffer: copy what you keep."""

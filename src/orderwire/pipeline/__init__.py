@@ -18,10 +18,9 @@ The function that ingests raw records once is not exported; it is `ingestion.bui
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from orderwire.kernel.extras import optional_imports
+from orderwire.base.extras import optional_imports
 
 if TYPE_CHECKING:
-    from orderwire.persistence.status.gaps import Gap
     from orderwire.pipeline.account.lakes import find_gaps
     from orderwire.pipeline.account.report import Assumption, Coverage, GapReport
     from orderwire.pipeline.analysis.audit.follow import FollowedAudit, RunUpdate, follow_audit
@@ -50,6 +49,7 @@ if TYPE_CHECKING:
     from orderwire.pipeline.queries.order.queries import causal_future, causal_past, replay_order
     from orderwire.pipeline.spark.session import SessionSettings, spark_session
     from orderwire.pipeline.storage.lake import Lake
+    from orderwire.records.status.gaps import Gap
 
 __all__ = [
     "Assumption",

@@ -1,6 +1,6 @@
 """Errors between a topic, the lake and a job. Each message names where the error occurred."""
 
-from orderwire.kernel import LocalProtocolError, OrderwireError
+from orderwire.base import LocalProtocolError, OrderwireError
 
 OUT_OF_MEMORY = (
     "Spark's JVM ran out of memory; committed data is kept. Run again with a larger heap, through "

@@ -1,6 +1,6 @@
 """Exceptions for invalid traces."""
 
-from orderwire.kernel import OrderwireError
+from orderwire.base import OrderwireError
 
 
 class TraceError(OrderwireError):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.tabular.locations import (
+from orderwire.base.tabular.locations import (
     Location,
     files_under,
     locate,

@@ -1,6 +1,6 @@
 """The events of a replication history, which brokers and clients record and an audit checks.
 
-`verify.replicated.invariants` and `verify.replicated.visibility` state which events each needs.
+`audit.replicated.invariants` and `audit.replicated.visibility` state which events each needs.
 """
 
 from typing import Literal, TypeAlias

@@ -1,12 +1,12 @@
 """Histories of replicated partitions as an Arrow table, with a version of its own.
 
 A row is an event of one partition, or a part of one: an event's batches and messages are lists, and
-a long list spans several rows with the same position. `verify.replicated.history` defines which
+a long list spans several rows with the same position. `audit.replicated.history` defines which
 event fills which columns.
 
-    1   the events of `verify.replicated.invariants`
+    1   the events of `audit.replicated.invariants`
     2   + writer, time_ns: several writers per partition, each with its own positions
-    3   + log, key, transaction: the events of `verify.replicated.visibility`
+    3   + log, key, transaction: the events of `audit.replicated.visibility`
 """
 
 import pyarrow as pa

@@ -9,7 +9,7 @@ from typing import Protocol, Self
 
 import pyarrow as pa
 
-from orderwire.tabular.locations import (
+from orderwire.base.tabular.locations import (
     Location,
     locate,
     open_output,

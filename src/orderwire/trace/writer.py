@@ -7,7 +7,7 @@ last. An event costs a few tenths of a microsecond; batches go to the sink when 
 
 import msgspec
 
-from orderwire.kernel import LocalProtocolError
+from orderwire.base import LocalProtocolError
 from orderwire.trace.columns import EventColumns, mask_bytes
 from orderwire.trace.events import Event, EventKind, RunSettings
 from orderwire.trace.log_progress import REASON, LogProgress

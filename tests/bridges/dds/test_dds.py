@@ -12,8 +12,8 @@ from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import Fifo, Persistent, Schema, Topic, TransientLocal
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.schemas.ros2 import Ros2Types
+from orderwire.records.schemas.ros2 import Ros2Types
+from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.needs("root")

@@ -19,12 +19,12 @@ from snippets import ROOT
 from view_cluster import until
 
 from orderwire import Fifo, TransientLocal
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.dds import absences, progress
-from orderwire.bridges.dds.incoming import FORGET_S
-from orderwire.bridges.dds.unreceived import RETRANSMISSION_S
-from orderwire.bridges.report import Report
-from orderwire.kernel import NS_PER_S
+from orderwire.base import NS_PER_S
+from orderwire.recorder.dds import absences, progress
+from orderwire.recorder.dds.incoming import FORGET_S
+from orderwire.recorder.dds.unreceived import RETRANSMISSION_S
+from orderwire.recorder.report import Report
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.needs("root")
 

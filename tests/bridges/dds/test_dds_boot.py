@@ -7,8 +7,8 @@ from namespaces import INTERFACE
 from snippets import ROOT
 from view_cluster import until
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges import handover
+from orderwire.recorder import handover
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.needs("root")
 

@@ -10,7 +10,7 @@ from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import Persistent, TransientLocal
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
 
 pytestmark = [pytest.mark.serial, pytest.mark.needs("root")]

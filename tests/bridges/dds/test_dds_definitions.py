@@ -13,10 +13,10 @@ from rosbags.typesys import Stores, get_types_from_msg, get_typestore
 from view_cluster import until
 
 from orderwire import Fifo, Schema, TransientLocal
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.dds.definitions import learned
-from orderwire.bridges.state_files import read_state
-from orderwire.persistence.schemas import LogSchemas
+from orderwire.recorder.dds.definitions import learned
+from orderwire.recorder.state_files import read_state
+from orderwire.records.schema_topic import LogSchemas
+from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.needs("root")

@@ -12,7 +12,7 @@ from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import Fifo
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.needs("root")
 
@@ -52,7 +52,7 @@ SHARED_MEMORY = """<?xml version="1.0" encoding="UTF-8" ?>
 """
 BUSY = """
 import pathlib, time
-from orderwire.bridges.dds.incoming import Incoming
+from orderwire.recorder.dds.incoming import Incoming
 
 def release(*arguments, release=Incoming.release):
     while (busy := pathlib.Path(__file__).with_name("busy")).exists():

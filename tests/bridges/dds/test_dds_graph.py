@@ -13,10 +13,10 @@ import pytest
 from bridge_harness.discovered import BOND, Domain
 from bridge_harness.traced_robot import entities_type
 
-from orderwire.bridges.dds import graph
-from orderwire.bridges.dds.graph import DEPARTED_MAX, HeaderSchedule
-from orderwire.bridges.dds.ros_nodes import node_names
-from orderwire.persistence.node_graph import (
+from orderwire.recorder.dds import graph
+from orderwire.recorder.dds.graph import DEPARTED_MAX, HeaderSchedule
+from orderwire.recorder.dds.ros_nodes import node_names
+from orderwire.records.node_graph import (
     REPEAT_NS,
     Graph,
     GraphNode,

@@ -5,8 +5,8 @@ import socket
 import pytest
 from polling import DEADLINE_S
 
-from orderwire.bridges.dds import heartbeats
-from orderwire.bridges.dds.endpoints import DdsEndpoint, EndpointChange, Profile
+from orderwire.recorder.dds import heartbeats
+from orderwire.recorder.dds.endpoints import DdsEndpoint, EndpointChange, Profile
 
 BRIDGE = "0110" + "aa" * 10
 FAST_DDS = "010f" + "bb" * 10

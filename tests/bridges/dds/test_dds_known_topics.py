@@ -4,11 +4,11 @@ import pytest
 from polling import NEVER_S
 from view_cluster import until
 
-from orderwire.bridges.dds import known_topics, readers
-from orderwire.bridges.dds.cyclone import DdsNode
-from orderwire.bridges.dds.endpoints import Profile
-from orderwire.bridges.dds.known_topics import FILE, TOPICS_MAX, KnownTopics
-from orderwire.bridges.report import Report
+from orderwire.recorder.dds import known_topics, readers
+from orderwire.recorder.dds.cyclone import DdsNode
+from orderwire.recorder.dds.endpoints import Profile
+from orderwire.recorder.dds.known_topics import FILE, TOPICS_MAX, KnownTopics
+from orderwire.recorder.report import Report
 
 VERSION_1 = (
     '{"version":1,"topics":[{"topic":"rt/a","type_name":"A","keyed":false,"reliable":true,'

@@ -3,8 +3,8 @@
 import pytest
 
 from orderwire import Schema
-from orderwire.bridges.dds.definitions.learned import FILE, LearnedTypes
-from orderwire.bridges.report import Report
+from orderwire.recorder.dds.definitions.learned import FILE, LearnedTypes
+from orderwire.recorder.report import Report
 
 VERSION_1 = (
     '{"version":1,"definitions":{"RIHS01_5a":{"name":"a/msg/B","encoding":"cdr",'

@@ -15,9 +15,9 @@ from robot_harness import jazzy
 from view_cluster import until
 
 from orderwire import Fifo
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.dds.cyclone import DdsNode
-from orderwire.bridges.dds.endpoints import Profile
+from orderwire.recorder.dds.cyclone import DdsNode
+from orderwire.recorder.dds.endpoints import Profile
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.needs("root")
 
@@ -39,14 +39,14 @@ for subscribers in 2, 1:
     print(publisher.wait_for_all_acked(), flush=True)
 """
 SMALL_LIMITS = """
-from orderwire.bridges.dds import outgoing, topic_limit
+from orderwire.recorder.dds import outgoing, topic_limit
 topic_limit.TOPICS_MAX = outgoing.DESERTED_MAX = 2
 """
 SMALL_CACHES = """
 import gc, pathlib, re, signal
-from orderwire.participant.persistent import by_name
-from orderwire.bridges.dds import channels, graph, incoming, known_topics, readers, receiver
-from orderwire.recorder.status import writers
+from orderwire.messaging.persistent import by_name
+from orderwire.recorder.dds import channels, graph, incoming, known_topics, readers, receiver
+from orderwire.spool.status import writers
 
 channels.IDLE_MAX = known_topics.TOPICS_MAX = readers.TOPICS_MAX = 10
 receiver.DEPARTED_MAX = 2_000

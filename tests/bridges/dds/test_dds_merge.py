@@ -8,11 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orderwire import Schema
-from orderwire.bridges.dds import merge as merging
-from orderwire.bridges.dds.merge import DelayMerge
-from orderwire.bridges.dds.naming import Naming
-from orderwire.bridges.dds.receiver import DdsReceiver
-from orderwire.bridges.report import Report
+from orderwire.recorder.dds import merge as merging
+from orderwire.recorder.dds.merge import DelayMerge
+from orderwire.recorder.dds.naming import Naming
+from orderwire.recorder.dds.receiver import DdsReceiver
+from orderwire.recorder.report import Report
 
 DELAY = 10
 

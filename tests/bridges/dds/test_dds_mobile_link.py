@@ -13,8 +13,8 @@ from confluent_kafka.admin import NewTopic
 from namespaces import delay, network
 from polling import Poller
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.persistence.records import decode_header
+from orderwire.records.records import decode_header
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.serial
 until = Poller(interval_s=0.5).blocking

@@ -9,11 +9,11 @@ from bridge_harness.dds import STRING, cdr, matched, take
 from polling import NEVER_S
 from view_cluster import until
 
-from orderwire.bridges.dds import successor
-from orderwire.bridges.dds.cyclone import DdsNode
-from orderwire.bridges.dds.domain import WRITERS
-from orderwire.bridges.dds.endpoints import Profile
-from orderwire.bridges.dds.interfaces import DdsNetwork
+from orderwire.recorder.dds import successor
+from orderwire.recorder.dds.cyclone import DdsNode
+from orderwire.recorder.dds.domain import WRITERS
+from orderwire.recorder.dds.endpoints import Profile
+from orderwire.recorder.dds.interfaces import DdsNetwork
 
 
 @pytest.mark.needs("root")

@@ -8,10 +8,10 @@ from broker_harness.status import drops, source_when
 from robot_harness import jazzy
 from view_cluster import until
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.dds.endpoints import DdsEndpoint, Profile
-from orderwire.bridges.dds.node_starts import NodeStarts, is_discovery_delay
-from orderwire.chaos.processes import suspended
+from orderwire.recorder.dds.endpoints import DdsEndpoint, Profile
+from orderwire.recorder.dds.node_starts import NodeStarts, is_discovery_delay
+from orderwire.server.broker import BrokerProcess
+from orderwire_lab.chaos.processes import suspended
 
 EAGER_NODE = """
 import sys, time, rclpy

@@ -2,8 +2,8 @@
 
 import pytest
 
-from orderwire.bridges.dds import origins
-from orderwire.bridges.dds.origins import Origins
+from orderwire.recorder.dds import origins
+from orderwire.recorder.dds.origins import Origins
 
 ROBOT = {"names": ["02:01", "ubuntu"], "namespace": 1, "domain": 0, "name": None, "position": "a"}
 

@@ -22,8 +22,8 @@ Writer.write = write
 """A `sitecustomize` module: each write blocks the event loop while the file `slow` exists."""
 LATE_CHECK = """
 import math, pathlib, time
-from orderwire.bridges.dds.incoming import Incoming
-from orderwire.bridges.dds.outgoing import DdsOutgoing
+from orderwire.recorder.dds.incoming import Incoming
+from orderwire.recorder.dds.outgoing import DdsOutgoing
 
 folder = pathlib.Path(__file__).parent
 

@@ -3,8 +3,8 @@
 import asyncio
 import contextlib
 
-from orderwire.bridges.dds.progress import FILE, WriterProgress
-from orderwire.bridges.report import Report
+from orderwire.recorder.dds.progress import FILE, WriterProgress
+from orderwire.recorder.report import Report
 
 SAVED = '{"version":1,"stopped":%s,"dropped":3,"writers":{"a":["rt/a",10],"b":["rt/b",5]}}'
 

@@ -3,10 +3,10 @@
 import pytest
 from view_cluster import until
 
-from orderwire.bridges.dds.cyclone import DdsNode
-from orderwire.bridges.dds.rejoining import DdsRejoining
-from orderwire.bridges.dds.settings import CycloneSettings
-from orderwire.bridges.report import Report
+from orderwire.recorder.dds.cyclone import DdsNode
+from orderwire.recorder.dds.rejoining import DdsRejoining
+from orderwire.recorder.dds.settings import CycloneSettings
+from orderwire.recorder.report import Report
 
 pytestmark = pytest.mark.needs("root")
 

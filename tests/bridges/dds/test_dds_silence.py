@@ -15,10 +15,10 @@ from robot_harness import jazzy
 from snippets import ROOT
 from view_cluster import until
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.dds import receive_buffer
-from orderwire.bridges.dds.silence import RETURN_S
-from orderwire.chaos.processes import suspended
+from orderwire.recorder.dds import receive_buffer
+from orderwire.recorder.dds.silence import RETURN_S
+from orderwire.server.broker import BrokerProcess
+from orderwire_lab.chaos.processes import suspended
 
 DEFAULT_BUFFER = '<Internal><SocketReceiveBufferSize max="208KiB"/></Internal>'
 SHORT_LEASE = "<Discovery><LeaseDuration>4s</LeaseDuration></Discovery>"

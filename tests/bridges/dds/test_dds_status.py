@@ -11,16 +11,16 @@ from broker_harness.status import drops, progress, source_when, states
 from confluent_kafka.admin import NewTopic
 from view_cluster import until
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.chaos.processes import suspended
-from orderwire.persistence.node_graph import GRAPH_HEADER
+from orderwire.records.node_graph import GRAPH_HEADER
+from orderwire.server.broker import BrokerProcess
+from orderwire_lab.chaos.processes import suspended
 
 pytestmark = pytest.mark.needs("root")
 
 OPTIONS = "ros2", "--in=pose", "--durability=persistent", "--prefix=fleet/r1"
 PAUSES = """
 import pathlib
-from orderwire.bridges.dds import adapter
+from orderwire.recorder.dds import adapter
 
 def pause_s(*arguments, pause_s=adapter.DdsAdapter._pause_s):
     seconds = pause_s(*arguments)

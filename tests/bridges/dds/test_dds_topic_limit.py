@@ -1,8 +1,8 @@
 """The limit of a DDS bridge counts topics, not their writers."""
 
-from orderwire.bridges.dds import topic_limit
-from orderwire.bridges.dds.endpoints import DdsEndpoint, Profile
-from orderwire.bridges.report import Report
+from orderwire.recorder.dds import topic_limit
+from orderwire.recorder.dds.endpoints import DdsEndpoint, Profile
+from orderwire.recorder.report import Report
 
 
 def writer(handle, topic):

@@ -5,9 +5,9 @@ from unittest import mock
 
 import pytest
 
-from orderwire.bridges.dds.endpoints import handle_of
-from orderwire.bridges.dds.successor import Successor
-from orderwire.bridges.dds.unreceived import RETRANSMISSION_S, Unreceived
+from orderwire.recorder.dds.endpoints import handle_of
+from orderwire.recorder.dds.successor import Successor
+from orderwire.recorder.dds.unreceived import RETRANSMISSION_S, Unreceived
 
 WRITER = bytes(range(16))
 

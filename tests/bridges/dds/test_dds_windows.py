@@ -17,10 +17,10 @@ from robot_harness import jazzy
 from rosbags.highlevel import AnyReader
 from view_cluster import until
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.chaos.processes import suspended
 from orderwire.cli.main import main
-from orderwire.persistence.schemas import SCHEMAS_TOPIC
+from orderwire.records.schema_topic import SCHEMAS_TOPIC
+from orderwire.server.broker import BrokerProcess
+from orderwire_lab.chaos.processes import suspended
 
 pytestmark = pytest.mark.needs("root")
 

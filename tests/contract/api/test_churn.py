@@ -15,11 +15,11 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Topic, TransientLocal, Unordered
-from orderwire.aio.pubsub import connections, link
-from orderwire.discovery import broadcasting, timers
-from orderwire.ordering import unordered
-from orderwire.participant import subscriptions
-from orderwire.participant.routing import senders
+from orderwire.messaging import subscriptions
+from orderwire.messaging.causal.core import unordered
+from orderwire.messaging.discovery.core import broadcasting, timers
+from orderwire.messaging.routing import senders
+from orderwire.messaging.transport import connections, link
 
 pytestmark = pytest.mark.network
 

@@ -11,7 +11,7 @@ from loopback import free_members
 from polling import DEADLINE_S, Poller
 
 from orderwire import EndpointSettings, Fifo, Topic, sync
-from orderwire.participant.reader import Reader
+from orderwire.messaging.reader import Reader
 
 pytestmark = [
     pytest.mark.network,
@@ -25,7 +25,7 @@ WANTED, OTHER = Topic("wanted", Fifo()), Topic("other", Fifo())
 def pair(request, monkeypatch):
     monkeypatch.delenv("ORDERWIRE_LOCAL_LINK", raising=False)
     # A heartbeat would make the loop read what a guest has left.
-    monkeypatch.setattr("orderwire.aio.pubsub.local_link.HEARTBEAT_PAUSE_NS", 10**12)
+    monkeypatch.setattr("orderwire.messaging.transport.local_link.HEARTBEAT_PAUSE_NS", 10**12)
     options = {"members": free_members("ana", "ben"), "restarted": False}
     options["settings"] = EndpointSettings(local=request.param)
     with sync.Participant("ana", **options) as ana, sync.Participant("ben", **options) as ben:

@@ -9,8 +9,8 @@ from every_order import every_order, group, take
 from polling import DEADLINE_S
 
 from orderwire import EndpointSettings, Topic
-from orderwire.aio.pubsub.congestion import NEVER
-from orderwire.participant.total.group_domain import GroupDomain
+from orderwire.messaging.total.group_domain import GroupDomain
+from orderwire.messaging.transport.congestion import NEVER
 
 pytestmark = pytest.mark.network
 

@@ -9,8 +9,8 @@ from polling import DEADLINE_S
 from view_cluster import views
 
 from orderwire import Participant, SelectiveTotal, Topic
-from orderwire.participant.routing import gate
-from orderwire.participant.total.group_domain import GroupDomain
+from orderwire.messaging.routing import gate
+from orderwire.messaging.total.group_domain import GroupDomain
 
 pytestmark = pytest.mark.network
 

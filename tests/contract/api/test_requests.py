@@ -28,7 +28,7 @@ from orderwire import (
     TransientLocal,
     sync,
 )
-from orderwire.participant.services import exchange
+from orderwire.messaging.services import exchange
 
 pytestmark = pytest.mark.network
 

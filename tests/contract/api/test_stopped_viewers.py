@@ -9,7 +9,7 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import EndpointSettings, Fifo, MessagesDroppedError, Topic
-from orderwire.aio.net import datagram
+from orderwire.net import datagram
 from orderwire.sync import Participant
 
 pytestmark = [pytest.mark.network, pytest.mark.serial]

@@ -13,8 +13,8 @@ from loopback import free_members
 from polling import DEADLINE_S, NEVER_S
 
 from orderwire import NoRespondersError, Participant, Sample, sync
-from orderwire.participant.services import exchange
-from orderwire.participant.services.responder import Responder
+from orderwire.messaging.services import exchange
+from orderwire.messaging.services.responder import Responder
 
 pytestmark = pytest.mark.network
 

@@ -13,15 +13,15 @@ from orderwire import (
     Topic,
     TransientLocal,
 )
-from orderwire.participant.subscriber.commands import adopt_writers
-from orderwire.participant.transient import history
+from orderwire.messaging.subscriber.commands import adopt_writers
+from orderwire.messaging.transient import history
 
 pytestmark = pytest.mark.network
 
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orderwire.participant.transient.reader.MERGE_S", 5.0)
+    monkeypatch.setattr("orderwire.messaging.transient.reader.MERGE_S", 5.0)
 
 
 def _topic(name: str, order: Any, depth: int = 1) -> Topic:

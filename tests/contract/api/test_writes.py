@@ -16,8 +16,8 @@ from orderwire import (
     Topic,
     TransientLocal,
 )
-from orderwire.participant import qos
-from orderwire.participant.routing.order_keys import order_name
+from orderwire.messaging import qos
+from orderwire.messaging.routing.order_keys import order_name
 
 pytestmark = pytest.mark.network
 
@@ -82,7 +82,7 @@ async def test_short_lived_writers_reach_known_readers(kind: str) -> None:
 async def test_a_discovered_participant_can_open_write_and_exit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", NEVER_S)
+    monkeypatch.setattr("orderwire.messaging.participant.CONNECT_S", NEVER_S)
     topic = Topic("t", Fifo())
     async with Participant("ben") as ben:
         reader = ben.reader(topic)
@@ -190,7 +190,7 @@ async def test_a_short_lived_writer_connects_to_a_discovered_reader(
 async def test_a_reused_id_does_not_silence_a_causal_writer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", NEVER_S)
+    monkeypatch.setattr("orderwire.messaging.participant.CONNECT_S", NEVER_S)
     topic = Topic("t", DeltaCausal(lifetime_ms=300))
     async with Participant("ben", wish=1) as ben:
         ben.reader(topic)
@@ -205,7 +205,7 @@ async def test_a_reused_id_does_not_silence_a_causal_writer(
 async def test_a_first_write_that_cannot_be_sent_is_reported(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", NEVER_S)
+    monkeypatch.setattr("orderwire.messaging.participant.CONNECT_S", NEVER_S)
     topic = Topic("t", DeltaCausal(lifetime_ms=600_000))
     async with Participant("ben", wish=1) as ben:
         ben.reader(topic)

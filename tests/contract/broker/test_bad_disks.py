@@ -16,8 +16,8 @@ from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
+from orderwire.server.cluster import ClusterProcess
 
 pytestmark = [
     pytest.mark.network,

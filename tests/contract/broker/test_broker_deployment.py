@@ -16,11 +16,11 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AclBinding, AclBindingFilter, AdminClient, NewTopic
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.errors import ZookeeperRefused
-from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.kernel.znodes import Znode
+from orderwire.base.znodes import Znode
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.net.zookeeper.errors import ZookeeperRefused
+from orderwire.net.zookeeper.server import managed_zookeeper
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.network
 
@@ -128,9 +128,9 @@ def test_advertised_wildcard_means_the_listeners_address(tmp_path: Path, zookeep
 
 IN_NAMESPACE = """
 import asyncio, pathlib, subprocess
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
+from orderwire.server.broker import BrokerProcess
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.net.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
 
 async def main():
     subprocess.run("ip link set lo up && ip address add 192.0.2.1 dev lo", shell=True, check=True)

@@ -25,10 +25,6 @@ from broker_harness.logs import batch
 from broker_harness.nodes import fetch_request
 from broker_harness.raw_batches import altered
 
-from orderwire.aio.launch import service
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.broker.coordination.layout import broker_path
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.wire.batch import read_header
@@ -45,6 +41,10 @@ from orderwire.kafka.generated import (
     offset_fetch,
     produce,
 )
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.server import service
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.cluster import ClusterProcess
 
 pytestmark = [
     pytest.mark.network,
@@ -368,7 +368,7 @@ def start_limited(data, monkeypatch, soft, hard, *options):
     python.chmod(0o755)
     with monkeypatch.context() as patch:
         patch.setattr(
-            "orderwire.aio.launch.broker.ORDERWIRE", (os.fspath(python), *service.ORDERWIRE[1:])
+            "orderwire.server.broker.ORDERWIRE", (os.fspath(python), *service.ORDERWIRE[1:])
         )
         return BrokerProcess.start(data, *options, tied=True)
 

@@ -14,14 +14,13 @@ from broker_harness.kafka_raw import RawClient
 from broker_harness.logs import batch
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
-from orderwire.aio.server.limits import BrokerLimits
-from orderwire.aio.server.server import BrokerServer
-from orderwire.aio.storage.files import DataDirectoryInUse
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import StorageError
 from orderwire.broker.node import GroupCommit
+from orderwire.broker.server.limits import BrokerLimits
+from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.storage.files import DataDirectoryInUse
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
 from orderwire.kafka.generated.produce import (
@@ -29,6 +28,7 @@ from orderwire.kafka.generated.produce import (
     ProduceRequest,
     TopicProduceData,
 )
+from orderwire.server.broker import BrokerDidNotStart, BrokerProcess
 
 pytestmark = pytest.mark.network
 
@@ -121,7 +121,7 @@ def test_a_producer_is_not_read_far_ahead_of_its_acknowledgements(tmp_path, monk
             asyncio.get_running_loop().call_later(0.01, park, slot, reply)
 
         monkeypatch.setattr(server, "fill_when_durable", counted)
-        monkeypatch.setattr("orderwire.aio.server.connection._WINDOW_NS", 0)
+        monkeypatch.setattr("orderwire.broker.server.connection._WINDOW_NS", 0)
 
         def client() -> list[int]:
             with RawClient(address) as raw:

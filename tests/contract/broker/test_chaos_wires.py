@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from polling import DEADLINE_S
 
-from orderwire.aio.net.addresses import split_address
-from orderwire.chaos.wires import Wires
+from orderwire.net.addresses import split_address
+from orderwire_lab.chaos.wires import Wires
 
 
 def test_a_connection_accepted_during_close_is_closed() -> None:

@@ -6,11 +6,11 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.log import LogConfig
 from orderwire.broker.log.validation import Validator
 from orderwire.broker.wire.batch import HEADER_BYTES
 from orderwire.broker.wire.records import KafkaRecord, build_batch
+from orderwire.server.broker import BrokerProcess
 
 OTHER = "_INVALID_DIFFERENT_RECORD"
 

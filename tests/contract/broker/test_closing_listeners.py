@@ -18,9 +18,9 @@ import uvloop
 from polling import DEADLINE_S
 from protocol_harness.quiet_links import quiet_links
 
-from orderwire.aio.pubsub.endpoint import Endpoint
-from orderwire.aio.server.server import BrokerServer
-from orderwire.kernel import ProcessId
+from orderwire.base import ProcessId
+from orderwire.broker.server.server import BrokerServer
+from orderwire.messaging.transport.endpoint import Endpoint
 
 pytestmark = pytest.mark.network
 

@@ -12,16 +12,14 @@ from broker_harness.logs import batch
 from cluster_member import RecordingListener, joined, topic_of, until
 from msgspec.structs import replace
 
-from orderwire.aio.cluster import metadata as local_metadata
-from orderwire.aio.cluster.metadata import LocalMetadata
-from orderwire.aio.cluster.recovery import recover
-from orderwire.aio.cluster.zookeeper import ClusterZookeeper
-from orderwire.aio.cluster.zookeeper_deletion import descendants, record_deletion
-from orderwire.aio.cluster.zookeeper_topics import FollowedTopics
-from orderwire.aio.storage.files import BrokerFiles, read_record, write_record
-from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.scope import SessionScope
-from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.base import NS_PER_S
+from orderwire.base.znodes import Delete
+from orderwire.broker.cluster import metadata as local_metadata
+from orderwire.broker.cluster.metadata import LocalMetadata
+from orderwire.broker.cluster.recovery import recover
+from orderwire.broker.cluster.zookeeper import ClusterZookeeper
+from orderwire.broker.cluster.zookeeper_deletion import descendants, record_deletion
+from orderwire.broker.cluster.zookeeper_topics import FollowedTopics
 from orderwire.broker.coordination import layout
 from orderwire.broker.coordination.directory import MetadataMismatch
 from orderwire.broker.coordination.recovery_plan import DirectorySummary
@@ -29,9 +27,11 @@ from orderwire.broker.log import DiskStorage, LogConfig, PartitionLog
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.effects import Elect
 from orderwire.broker.replication.view import BrokerId
-from orderwire.chaos.metadata_loss import back_up, replace_data
-from orderwire.kernel import NS_PER_S
-from orderwire.kernel.znodes import Delete
+from orderwire.broker.storage.files import BrokerFiles, read_record, write_record
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.net.zookeeper.scope import SessionScope
+from orderwire.net.zookeeper.server import managed_zookeeper
+from orderwire_lab.chaos.metadata_loss import back_up, replace_data
 
 TOPIC = topic_of("t", 1, (1,))
 KEY = TOPIC.topic_id.hex()

@@ -29,11 +29,11 @@ from confluent_kafka import Consumer, KafkaException, TopicPartition
 from polling import DEADLINE_S
 from process_state import is_running
 
-from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
 from orderwire.broker.replication.settings import Mode
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.find_coordinator import FindCoordinatorRequest
+from orderwire.net.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
+from orderwire.server.cluster import ClusterProcess
 
 pytestmark = pytest.mark.network
 MAIN = "from orderwire.cli.main import main; main()"

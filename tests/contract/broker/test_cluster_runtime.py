@@ -15,9 +15,8 @@ from certificates import Authority
 from confluent_kafka import Consumer, Producer, TopicPartition
 from polling import DEADLINE_S
 
-from orderwire.aio.net.tls import Credentials
-from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
+from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.wire.records import read_records
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
@@ -35,6 +34,7 @@ from orderwire.kafka.generated.produce import (
     ProduceRequest,
     TopicProduceData,
 )
+from orderwire.net.tls import Credentials
 
 pytestmark = pytest.mark.network
 

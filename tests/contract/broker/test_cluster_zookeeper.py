@@ -16,18 +16,12 @@ from cluster_member import joined, topic_of, until
 from msgspec.structs import replace
 from polling import NEVER_S
 
-from orderwire.aio.cluster.security import ClusterSecurity
-from orderwire.aio.cluster.status import find_brokers
-from orderwire.aio.cluster.zookeeper import BrokerIdTaken, ClusterTimes
-from orderwire.aio.cluster.zookeeper_assignments import Assignments
-from orderwire.aio.cluster.zookeeper_topics import TopicRefused
-from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.errors import BadVersion, NoZnode, ZnodeExists, ZookeeperUnavailable
-from orderwire.aio.zookeeper.server import (
-    ManagedZookeeper,
-    ZookeeperServerSettings,
-    managed_zookeeper,
-)
+from orderwire.base import NS_PER_MS, LocalProtocolError
+from orderwire.broker.cluster.security import ClusterSecurity
+from orderwire.broker.cluster.status import find_brokers
+from orderwire.broker.cluster.zookeeper import BrokerIdTaken, ClusterTimes
+from orderwire.broker.cluster.zookeeper_assignments import Assignments
+from orderwire.broker.cluster.zookeeper_topics import TopicRefused
 from orderwire.broker.coordination.layout import (
     BROKERS,
     CONFIG,
@@ -41,7 +35,13 @@ from orderwire.broker.coordination.layout import (
 from orderwire.broker.replication.effects import ChangeIsr, Elect, Lock, Resign, SetSync, Unlock
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.security.guard import Guard, SecuritySettings
-from orderwire.kernel import NS_PER_MS, LocalProtocolError
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.net.zookeeper.errors import BadVersion, NoZnode, ZnodeExists, ZookeeperUnavailable
+from orderwire.net.zookeeper.server import (
+    ManagedZookeeper,
+    ZookeeperServerSettings,
+    managed_zookeeper,
+)
 
 pytestmark = pytest.mark.network
 
@@ -146,7 +146,7 @@ def test_a_start_waits_until_a_stopped_brokers_registration_has_expired(
     async def work() -> None:
         (new, _), seen = joined(chroot, 1), asyncio.Event()
         monkeypatch.setattr(
-            "orderwire.aio.cluster.zookeeper.decode_broker",
+            "orderwire.broker.cluster.zookeeper.decode_broker",
             lambda *znode: seen.set() or decode_broker(*znode),
         )
         async with ZookeeperClient(chroot) as stopped:

@@ -13,18 +13,18 @@ from functools import partial
 import pytest
 from cluster_member import RecordingListener, joined, topic_of, until
 
-from orderwire.aio.cluster.zookeeper import ClusterTimes, ClusterZookeeper
-from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
-from orderwire.aio.zookeeper.server import (
+from orderwire.broker.cluster.zookeeper import ClusterTimes, ClusterZookeeper
+from orderwire.broker.replication.effects import ChangeIsr, Elect
+from orderwire.broker.replication.view import BrokerId, PartitionView
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.net.zookeeper.errors import ZookeeperUnavailable
+from orderwire.net.zookeeper.server import (
     ManagedZookeeper,
     ZookeeperServerSettings,
     managed_zookeeper,
 )
-from orderwire.broker.replication.effects import ChangeIsr, Elect
-from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.chaos.processes import suspended
-from orderwire.chaos.wires import ZOOKEEPER, Wires, wire
+from orderwire_lab.chaos.processes import suspended
+from orderwire_lab.chaos.wires import ZOOKEEPER, Wires, wire
 
 pytestmark = pytest.mark.network
 

@@ -21,11 +21,11 @@ from broker_harness.corruption import (
 )
 from broker_harness.logs import batch
 
-from orderwire.aio.server.server import BrokerServer
+from orderwire.base import NS_PER_MS
 from orderwire.broker.replication.settings import Mode
+from orderwire.broker.server.server import BrokerServer
 from orderwire.cli.cluster import lines
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS
 
 pytestmark = pytest.mark.network
 MODES = list(Mode)

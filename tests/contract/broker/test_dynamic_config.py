@@ -14,8 +14,6 @@ from confluent_kafka.admin import (
 )
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated import alter_client_quotas as quotas
 from orderwire.kafka.generated import incremental_alter_configs as alter
@@ -24,6 +22,8 @@ from orderwire.kafka.generated.describe_configs import (
     DescribeConfigsRequest,
     DescribeConfigsResource,
 )
+from orderwire.server.broker import BrokerDidNotStart, BrokerProcess
+from orderwire.server.cluster import ClusterProcess
 
 
 def set_default(address, name, value):
@@ -84,7 +84,7 @@ def test_cluster_defaults_apply_to_existing_topics_and_survive_restarts(tmp_path
                 for one in raw.call_api(ApiKey.DESCRIBE_CONFIGS, 4, loggers).results[0].configs
             ]
         assert len(found.entries) == 15
-        assert "orderwire.aio.zookeeper.client" in names
+        assert "orderwire.net.zookeeper.client" in names
         assert not any("kazoo" in name for name in names)  # its debug log contains passwords
 
 

@@ -12,12 +12,12 @@ from certificates import Authority
 from polling import DEADLINE_S, NEVER_S
 from protocol_harness.quiet_links import quiet_links
 
-from orderwire.aio.cluster import link as cluster_link
-from orderwire.aio.cluster import links as cluster_links
-from orderwire.aio.cluster.links import UNIDENTIFIED_MAX
-from orderwire.aio.server import listener
-from orderwire.aio.server.limits import BrokerLimits
-from orderwire.aio.server.server import BrokerServer
+from orderwire.broker.cluster import link as cluster_link
+from orderwire.broker.cluster import links as cluster_links
+from orderwire.broker.cluster.links import UNIDENTIFIED_MAX
+from orderwire.broker.server import listener
+from orderwire.broker.server.limits import BrokerLimits
+from orderwire.broker.server.server import BrokerServer
 
 pytestmark = pytest.mark.network
 

@@ -15,14 +15,14 @@ from click.testing import CliRunner
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.server.server import BrokerServer
-from orderwire.aio.storage.files import BrokerFiles
 from orderwire.broker.log import DiskStorage
+from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.storage.files import BrokerFiles
 from orderwire.broker.wire.batch import walk
 from orderwire.cli import log, topic
 from orderwire.kafka.error_codes import ErrorCode
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.network
 VALUES = [b"%03d" % number * 80 for number in range(12)]

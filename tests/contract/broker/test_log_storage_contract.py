@@ -12,8 +12,8 @@ from broker_harness.logs import NOW_MS, content, everything, open_log, random_ba
 from polling import DEADLINE_S
 
 from orderwire.broker.log import DiskStorage, MemoryStorage, PartitionLog, Storage, StorageError
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.wire.batch import place, read_header
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 MAKERS: dict[str, Callable[[Path], Storage]] = {
     "memory": lambda _: MemoryStorage(),

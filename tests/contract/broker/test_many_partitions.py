@@ -12,10 +12,10 @@ from broker_harness.kafka_raw import RawClient, produce_errors
 from broker_harness.logs import batch
 from polling import Poller
 
-from orderwire.aio.cluster.link import ReplicationLink
-from orderwire.aio.server.server import BrokerServer
+from orderwire.broker.cluster.link import ReplicationLink
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replica_manager.replicas import Replicas
+from orderwire.broker.server.server import BrokerServer
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import incremental_alter_configs as alter
@@ -50,7 +50,7 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Iterator[Counter[str]]:
         monkeypatch.setattr(kind, name, counting)
 
     # The brokers share an event loop, and would report each pause of it as a congested link.
-    monkeypatch.setattr("orderwire.aio.cluster.link._PING_LATE_S", math.inf)
+    monkeypatch.setattr("orderwire.broker.cluster.link._PING_LATE_S", math.inf)
     count(ReplicationLink, "send")
     count(Replicas, "have")
     count(FakeDriver, "carry_out")

@@ -27,7 +27,7 @@ from broker_harness.lost_markers import History, damage, stored_batches, visible
 from broker_harness.nodes import fetch_request
 from msgspec.structs import replace
 
-from orderwire.aio.server.server import BrokerServer
+from orderwire.base import NS_PER_MS
 from orderwire.broker.log import DiskStorage, LogConfig, PartitionLog
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.repair import repairs
@@ -35,12 +35,12 @@ from orderwire.broker.repair.opening import accept_losses
 from orderwire.broker.repair.salvage import LogSurvey, salvage
 from orderwire.broker.replication.damage import open_or_set_aside
 from orderwire.broker.replication.settings import Mode
+from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.wire.batch import walk
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.elect_leaders import ElectLeadersRequest, TopicPartitions
-from orderwire.kernel import NS_PER_MS
 
 pytestmark = pytest.mark.network
 EACH_MODE = pytest.mark.parametrize("mode", list(Mode), ids=[mode.value for mode in Mode])

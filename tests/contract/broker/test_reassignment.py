@@ -15,10 +15,10 @@ from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import NewTopic
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.cluster import command
 from orderwire.kafka.error_codes import ErrorCode
+from orderwire.server.cluster import ClusterProcess
 
 pytestmark = pytest.mark.network
 every_mode = pytest.mark.parametrize("mode", [mode.value for mode in Mode])

@@ -14,13 +14,13 @@ from broker_harness.corruption import create, partition, until
 from broker_harness.logs import batch
 from click.testing import CliRunner
 
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.server import server as server_module
-from orderwire.aio.server.server import BrokerServer
-from orderwire.aio.storage.restores import read_uptime
 from orderwire.broker.metadata.topics import TopicSettings
+from orderwire.broker.server import server as server_module
+from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.storage.restores import read_uptime
 from orderwire.cli.main import main
+from orderwire.net.clock import GroupClock
 
 pytestmark = pytest.mark.network
 HOUR = 3_600_000

@@ -9,19 +9,19 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from orderwire.aio.server.server import BrokerServer
-from orderwire.aio.storage.files import write_record
-from orderwire.aio.storage.restored_logins import (
-    LOGINS_FILE,
-    REFUSED_MAX,
-    LoginChange,
-    RestoredLogins,
-)
 from orderwire.broker.coordination.directory import DirectoryRecord
 from orderwire.broker.coordination.layout import USERS
 from orderwire.broker.security.credentials import Credential, Mechanism
 from orderwire.broker.security.guard import SecuritySettings
 from orderwire.broker.security.listed import revoke_listed_password
+from orderwire.broker.server.server import BrokerServer
+from orderwire.broker.storage.files import write_record
+from orderwire.broker.storage.restored_logins import (
+    LOGINS_FILE,
+    REFUSED_MAX,
+    LoginChange,
+    RestoredLogins,
+)
 from orderwire.cli.fleet import command
 
 pytestmark = pytest.mark.network

@@ -11,10 +11,10 @@ from broker_harness.reassigning import Reassigning
 from click.testing import CliRunner
 from confluent_kafka.admin import NewTopic
 
-from orderwire.aio.launch.broker import BrokerDidNotStart
-from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.cli.cluster import command
 from orderwire.kafka.error_codes import ErrorCode
+from orderwire.server.broker import BrokerDidNotStart
+from orderwire.server.cluster import ClusterProcess
 
 pytestmark = pytest.mark.network
 

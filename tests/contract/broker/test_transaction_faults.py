@@ -14,15 +14,15 @@ from broker_harness.lost_markers import stored_batches
 from click.testing import CliRunner
 from polling import DEADLINE_S
 
-from orderwire.aio.server import server as server_module
-from orderwire.aio.server.server import BrokerServer
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, KafkaTopic
+from orderwire.broker.server import server as server_module
+from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions import orphans, routing
 from orderwire.broker.transactions.markers import MarkerWriter
 from orderwire.broker.transactions.model import TRANSACTIONS_TOPIC
 from orderwire.cli import log
-from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 pytestmark = pytest.mark.network
 

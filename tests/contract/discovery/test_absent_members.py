@@ -8,7 +8,7 @@ from discovered import domain
 from protocol_harness.discovery_net import in_virtual_time, until
 
 from orderwire import Fifo, Overflow, Participant, Topic
-from orderwire.aio.net.clock import GroupClock
+from orderwire.net.clock import GroupClock
 
 pytestmark = pytest.mark.network
 
@@ -22,7 +22,7 @@ def now_ns():
 
 @pytest.fixture(autouse=True)
 def discovery_uses_virtual_time(monkeypatch):
-    monkeypatch.setattr("orderwire.aio.discovery.host.monotonic_now", now_ns)
+    monkeypatch.setattr("orderwire.messaging.discovery.sockets.host.monotonic_now", now_ns)
     monkeypatch.setattr("discovered.monotonic_now", now_ns)
 
 

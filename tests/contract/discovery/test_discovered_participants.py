@@ -20,17 +20,17 @@ from polling import DEADLINE_S
 from virtual_members import virtually
 
 from orderwire import DeltaCausal, Participant, Topic
-from orderwire.aio.discovery.host import DiscoveryHost, monotonic_now
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.zookeeper.access import ZookeeperAccess
-from orderwire.aio.zookeeper.server import (
+from orderwire.base import LocalProtocolError
+from orderwire.messaging.discovery.core.bootstrap import BootstrapServer
+from orderwire.messaging.discovery.core.settings import BootstrapSettings
+from orderwire.messaging.discovery.sockets.host import DiscoveryHost, monotonic_now
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
+from orderwire.net.zookeeper.access import ZookeeperAccess
+from orderwire.net.zookeeper.server import (
     ZookeeperServerSettings,
     ZookeeperTls,
     managed_zookeeper,
 )
-from orderwire.discovery.bootstrap import BootstrapServer
-from orderwire.discovery.settings import BootstrapSettings
-from orderwire.kernel import LocalProtocolError
 
 pytestmark = pytest.mark.network
 

@@ -28,15 +28,15 @@ from polling import DEADLINE_S, NEVER_S
 from protocol_harness.discovery_net import in_virtual_time
 
 from orderwire import Participant, Topic, Unordered
-from orderwire.aio.discovery.frames import VERSION, DiscoveryHello, FrameKind, frame
-from orderwire.aio.discovery.host import DiscoveryHost
-from orderwire.aio.discovery.settings import TransportSettings
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.net.addresses import split_address
-from orderwire.discovery.bootstrap import BootstrapServer
-from orderwire.discovery.messages import RequestId
-from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings
-from orderwire.kernel import NS_PER_S, Instant
+from orderwire.base import NS_PER_S, Instant
+from orderwire.messaging.discovery.core.bootstrap import BootstrapServer
+from orderwire.messaging.discovery.core.messages import RequestId
+from orderwire.messaging.discovery.core.settings import BootstrapSettings, DiscoverySettings
+from orderwire.messaging.discovery.sockets.frames import VERSION, DiscoveryHello, FrameKind, frame
+from orderwire.messaging.discovery.sockets.host import DiscoveryHost
+from orderwire.messaging.discovery.sockets.settings import TransportSettings
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
+from orderwire.net.addresses import split_address
 
 pytestmark = pytest.mark.network
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from polling import DEADLINE_S
 
-from orderwire.kernel import NS_PER_S
-from orderwire.participant.discovery.domain_settings import LIVE_SETTINGS
+from orderwire.base import NS_PER_S
+from orderwire.messaging.discovery.domain_settings import LIVE_SETTINGS
 
 pytestmark = pytest.mark.network
 

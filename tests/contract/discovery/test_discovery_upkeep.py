@@ -14,13 +14,13 @@ from polling import DEADLINE_S
 from virtual_members import run_virtually
 
 from orderwire import DeltaCausal, Participant, Topic
-from orderwire.aio.discovery import host as discovery_host
-from orderwire.aio.discovery.frames import VERSION, DiscoveryHello, FrameKind, frame
-from orderwire.aio.discovery.host import DiscoveryHost
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.net.addresses import split_address
-from orderwire.discovery.bootstrap import BootstrapServer
-from orderwire.discovery.settings import BootstrapSettings
+from orderwire.messaging.discovery.core.bootstrap import BootstrapServer
+from orderwire.messaging.discovery.core.settings import BootstrapSettings
+from orderwire.messaging.discovery.sockets import host as discovery_host
+from orderwire.messaging.discovery.sockets.frames import VERSION, DiscoveryHello, FrameKind, frame
+from orderwire.messaging.discovery.sockets.host import DiscoveryHost
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
+from orderwire.net.addresses import split_address
 
 pytestmark = pytest.mark.network
 

@@ -24,12 +24,19 @@ from sweeps import scaled, swept
 from virtual_members import run_virtually
 
 from orderwire import Participant, Topic, Unordered
-from orderwire.aio.discovery.host import DiscoveryHost
-from orderwire.aio.discovery.settings import TransportSettings
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.discovery import entrance, messages
-from orderwire.discovery.messages import Full, IdReply, RequestId, Sync, SyncReply, Update
-from orderwire.kernel import NS_PER_S, Instant
+from orderwire.base import NS_PER_S, Instant
+from orderwire.messaging.discovery.core import entrance, messages
+from orderwire.messaging.discovery.core.messages import (
+    Full,
+    IdReply,
+    RequestId,
+    Sync,
+    SyncReply,
+    Update,
+)
+from orderwire.messaging.discovery.sockets.host import DiscoveryHost
+from orderwire.messaging.discovery.sockets.settings import TransportSettings
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
 
 pytestmark = pytest.mark.network
 

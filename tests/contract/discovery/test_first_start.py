@@ -7,11 +7,11 @@ from certificates import Authority
 from discovered import until
 
 from orderwire import Participant
-from orderwire.aio.discovery import bootstrap_state
-from orderwire.aio.discovery.bootstrap_service import BootstrapService
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.discovery.settings import BootstrapSettings
-from orderwire.doctor.network import _tcp
+from orderwire.messaging.discovery.core.settings import BootstrapSettings
+from orderwire.messaging.discovery.sockets import bootstrap_state
+from orderwire.messaging.discovery.sockets.bootstrap_service import BootstrapService
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
+from orderwire.server.doctor.network import _tcp
 
 pytestmark = pytest.mark.network
 

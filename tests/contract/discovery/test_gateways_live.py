@@ -28,7 +28,7 @@ from orderwire import (
     Trace,
 )
 from orderwire.cli.main import main
-from orderwire.participant.discovery.discovering import Discovering
+from orderwire.messaging.discovery.discovering import Discovering
 
 pytestmark = pytest.mark.network
 

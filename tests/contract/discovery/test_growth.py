@@ -11,7 +11,7 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Topic, TransientLocal
-from orderwire.participant.matching import Matching
+from orderwire.messaging.matching import Matching
 
 pytestmark = pytest.mark.network
 SHAPES = {

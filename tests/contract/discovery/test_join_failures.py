@@ -9,9 +9,9 @@ from discovered import domain, in_a_loop
 from virtual_members import virtually
 
 from orderwire import Credentials, Fifo, Participant, Topic
-from orderwire.aio.discovery import rendezvous, transport
-from orderwire.aio.discovery.frames import FrameKind, frame
-from orderwire.aio.discovery.transport import DiscoveryTransport
+from orderwire.messaging.discovery.sockets import rendezvous, transport
+from orderwire.messaging.discovery.sockets.frames import FrameKind, frame
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
 
 
 async def refusal(**options) -> str:

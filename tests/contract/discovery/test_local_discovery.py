@@ -15,14 +15,14 @@ from polling import DEADLINE_S
 from virtual_members import virtually
 
 from orderwire import Fifo, LocalProtocolError, Participant, Topic, sync
-from orderwire.aio.discovery.local import (
+from orderwire.messaging.discovery.core.commands import IdWanted
+from orderwire.messaging.discovery.sockets.local import (
     DIRECTORY_VARIABLE,
     LocalRegistry,
     local_deployment,
     registered_deployment,
     registry_path,
 )
-from orderwire.discovery.commands import IdWanted
 
 TOPIC = Topic("t", Fifo())
 MEMBER = """
@@ -108,7 +108,7 @@ async def test_a_stopped_process_does_not_block_others_and_is_found_when_it_resu
 
 @in_a_loop
 async def test_more_successive_writers_than_ids(monkeypatch) -> None:
-    monkeypatch.setattr("orderwire.participant.participant.LINGER_S", DEADLINE_S)
+    monkeypatch.setattr("orderwire.messaging.participant.LINGER_S", DEADLINE_S)
     async with Participant("ben") as ben:
         reader = ben.reader(TOPIC)
         for number in range(300):

@@ -21,14 +21,14 @@ from orderwire import (
     TransientLocal,
     sync,
 )
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.net.identity import Identity
-from orderwire.aio.pubsub.dialling import MemberDialler
-from orderwire.aio.pubsub.endpoint import EndpointSettings
-from orderwire.kernel import GROUP_SIZE_MAX
-from orderwire.participant.discovery import connector, first_writes
-from orderwire.participant.discovery.first_writes import permission_properties
-from orderwire.participant.routing import control_plane
+from orderwire.base import GROUP_SIZE_MAX
+from orderwire.messaging.discovery import connector, first_writes
+from orderwire.messaging.discovery.first_writes import permission_properties
+from orderwire.messaging.routing import control_plane
+from orderwire.messaging.transport.dialling import MemberDialler
+from orderwire.messaging.transport.endpoint import EndpointSettings
+from orderwire.net.clock import GroupClock
+from orderwire.net.identity import Identity
 
 pytestmark = pytest.mark.network
 
@@ -51,12 +51,12 @@ def servers(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch):
     """No wait for a running member ends because the machine is slow."""
-    monkeypatch.setattr("orderwire.participant.participant.CONNECT_S", NEVER_S)
-    monkeypatch.setattr("orderwire.participant.participant.LINGER_S", NEVER_S)
-    monkeypatch.setattr("orderwire.participant.discovery.seeking.CONNECT_S", NEVER_S)
-    monkeypatch.setattr("orderwire.participant.discovery.seeking.HANDSHAKE_S", NEVER_S)
+    monkeypatch.setattr("orderwire.messaging.participant.CONNECT_S", NEVER_S)
+    monkeypatch.setattr("orderwire.messaging.participant.LINGER_S", NEVER_S)
+    monkeypatch.setattr("orderwire.messaging.discovery.seeking.CONNECT_S", NEVER_S)
+    monkeypatch.setattr("orderwire.messaging.discovery.seeking.HANDSHAKE_S", NEVER_S)
     monkeypatch.setattr(first_writes, "HANDSHAKE_S", NEVER_S)
-    monkeypatch.setattr("orderwire.participant.discovery.settling.ANNOUNCEMENTS_S", NEVER_S)
+    monkeypatch.setattr("orderwire.messaging.discovery.settling.ANNOUNCEMENTS_S", NEVER_S)
 
 
 @pytest.fixture
@@ -497,8 +497,8 @@ async def test_a_caller_connects_only_to_the_responders_of_its_service(servers, 
 
 @in_a_loop
 async def test_a_request_waits_for_a_responder_that_is_slow_to_connect(monkeypatch):
-    monkeypatch.setattr("orderwire.participant.discovery.seeking.CONNECT_S", 0.0)
-    monkeypatch.setattr("orderwire.participant.services.exchange.ADVERTISEMENT_S", 0.001)
+    monkeypatch.setattr("orderwire.messaging.discovery.seeking.CONNECT_S", 0.0)
+    monkeypatch.setattr("orderwire.messaging.services.exchange.ADVERTISEMENT_S", 0.001)
     postponed = []
     async with Participant("ben") as ben:
         ben.responder("slow", lambda request: b"late")

@@ -16,19 +16,19 @@ from discovery_member import DOMAIN, Member
 from kazoo.client import KazooClient
 from polling import DEADLINE_S, NEVER_S, Poller
 
-from orderwire.aio.discovery.host import DiscoveryHost
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.discovery.zookeeper import BootstrapTimes, ZookeeperBootstrap
-from orderwire.aio.discovery.zookeeper_entries import ZnodeEntry, domain_path, spread
-from orderwire.aio.zookeeper import client as zookeeper_client
-from orderwire.aio.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
-from orderwire.aio.zookeeper.errors import NoZnode, ZookeeperUnavailable
-from orderwire.aio.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
-from orderwire.discovery.commands import Granted, IdWanted, Meet, Unreachable
-from orderwire.discovery.entrance import ExternalIdSource
-from orderwire.discovery.fdp import FdpNode
-from orderwire.discovery.settings import ID_SPACE_MAX, DiscoverySettings, Mechanisms
-from orderwire.kernel import NS_PER_MS
+from orderwire.base import NS_PER_MS
+from orderwire.messaging.discovery.core.commands import Granted, IdWanted, Meet, Unreachable
+from orderwire.messaging.discovery.core.entrance import ExternalIdSource
+from orderwire.messaging.discovery.core.fdp import FdpNode
+from orderwire.messaging.discovery.core.settings import ID_SPACE_MAX, DiscoverySettings, Mechanisms
+from orderwire.messaging.discovery.sockets.host import DiscoveryHost
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
+from orderwire.messaging.discovery.sockets.zookeeper import BootstrapTimes, ZookeeperBootstrap
+from orderwire.messaging.discovery.sockets.zookeeper_entries import ZnodeEntry, domain_path, spread
+from orderwire.net.zookeeper import client as zookeeper_client
+from orderwire.net.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
+from orderwire.net.zookeeper.errors import NoZnode, ZookeeperUnavailable
+from orderwire.net.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
 
 pytestmark = pytest.mark.network
 

@@ -11,8 +11,8 @@ from polling import DEADLINE_S
 from virtual_members import run_virtually
 
 from orderwire import Credentials
-from orderwire.aio.net.deployment import PortResponder, Ports, resolve
-from orderwire.aio.security.authority import Authority
+from orderwire.net.deployment import PortResponder, Ports, resolve
+from orderwire.net.security.authority import Authority
 
 pytestmark = pytest.mark.network
 

@@ -10,7 +10,7 @@ from polling import DEADLINE_S
 from process_harness.exchanging_hosts import logged
 from process_harness.local_hosts import LocalHosts
 
-from orderwire.aio.launch import host_list
+from orderwire.server import host_list
 
 pytestmark = pytest.mark.network
 

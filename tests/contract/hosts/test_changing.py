@@ -8,8 +8,8 @@ import pytest
 import released
 from process_harness.exchanging_hosts import logged, runner
 
-from orderwire.aio.launch.host_record import read_host_record
-from orderwire.kernel import LocalProtocolError
+from orderwire.base import LocalProtocolError
+from orderwire.server.host_record import read_host_record
 
 pytestmark = pytest.mark.network
 

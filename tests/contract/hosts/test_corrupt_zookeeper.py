@@ -9,8 +9,8 @@ from broker_harness.corruption import flip
 from namespaces import network
 from process_harness.local_hosts import ADDRESS, LocalHosts
 
-from orderwire.aio.zookeeper.ensemble import EnsembleMember
-from orderwire.aio.zookeeper.server import (
+from orderwire.net.zookeeper.ensemble import EnsembleMember
+from orderwire.net.zookeeper.server import (
     ZookeeperDidNotStart,
     ZookeeperServerSettings,
     managed_zookeeper,

@@ -11,13 +11,13 @@ from namespaces import network
 from process_harness.local_hosts import ADDRESS, HOSTS, LocalHosts, power_off
 from view_cluster import until
 
-from orderwire.aio.cluster.zookeeper_assignments import Assignments
-from orderwire.aio.launch.host_record import HostRecord, updated
-from orderwire.aio.launch.single_host import await_import
-from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
-from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.broker.cluster.zookeeper_assignments import Assignments
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.net.zookeeper.errors import ZookeeperUnavailable
+from orderwire.net.zookeeper.server import managed_zookeeper
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.server.host_record import HostRecord, updated
+from orderwire.server.single_host import await_import
 
 pytestmark = pytest.mark.network
 

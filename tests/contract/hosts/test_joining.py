@@ -10,14 +10,14 @@ import pytest
 from click.testing import CliRunner
 from process_harness.exchanging_hosts import Hosts, logged, runner
 
-from orderwire.aio.launch.host_exchange import EXCHANGE_OFFSET, REQUEST, HostExchange
-from orderwire.aio.launch.host_list import find_own_host
-from orderwire.aio.launch.host_record import read_host_record
-from orderwire.aio.net.addresses import split_address
-from orderwire.aio.net.identity import Identity
-from orderwire.aio.security.authority import Authority
+from orderwire.base import LocalProtocolError
 from orderwire.cli.main import main
-from orderwire.kernel import LocalProtocolError
+from orderwire.net.addresses import split_address
+from orderwire.net.identity import Identity
+from orderwire.net.security.authority import Authority
+from orderwire.server.host_exchange import EXCHANGE_OFFSET, REQUEST, HostExchange
+from orderwire.server.host_list import find_own_host
+from orderwire.server.host_record import read_host_record
 
 pytestmark = pytest.mark.network
 

@@ -5,11 +5,11 @@ from contextlib import closing, suppress
 
 import pytest
 
-from orderwire.aio.total.views import GroupViews
-from orderwire.aio.zookeeper.client import ZkSession
-from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
-from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.chaos.wires import Wires
+from orderwire.messaging.total.sockets.views import GroupViews
+from orderwire.net.zookeeper.client import ZkSession
+from orderwire.net.zookeeper.errors import ZookeeperUnavailable
+from orderwire.net.zookeeper.server import managed_zookeeper
+from orderwire_lab.chaos.wires import Wires
 
 pytestmark = [pytest.mark.network, pytest.mark.serial]
 

@@ -13,12 +13,12 @@ from polling import DEADLINE_S
 from process_harness.exchanging_hosts import runner
 from process_harness.local_hosts import HOSTS, LocalHosts
 
-from orderwire.aio.launch import host_rotation
-from orderwire.aio.launch.host_exchange import HostExchange
-from orderwire.aio.launch.host_record import read_host_record
-from orderwire.aio.launch.host_rotation import REQUEST_FILE, STATE_FILE, Rotator, secrets_in_use
+from orderwire.base import LocalProtocolError
 from orderwire.cli.cluster.rotation import rotate_credentials
-from orderwire.kernel import LocalProtocolError
+from orderwire.server import host_rotation
+from orderwire.server.host_exchange import HostExchange
+from orderwire.server.host_record import read_host_record
+from orderwire.server.host_rotation import REQUEST_FILE, STATE_FILE, Rotator, secrets_in_use
 
 pytestmark = pytest.mark.network
 

@@ -21,13 +21,13 @@ from polling import DEADLINE_S
 from process_harness.set_ups import settings
 from snippets import ROOT
 
-from orderwire.aio.security.authority import Authority
 from orderwire.cli import bridge, broker, ingest, up
 from orderwire.cli.ingest.checks import check_options
 from orderwire.cli.init import changes, services
 from orderwire.cli.init.plant import EVERY_TOPIC
 from orderwire.cli.init.set_up import PortChooser
 from orderwire.cli.main import main
+from orderwire.net.security.authority import Authority
 
 ENROLMENT = ROOT / "tests/compat/enrolment-1.json"
 PASSWORD = json.loads(ENROLMENT.read_text())["password"]
@@ -246,7 +246,7 @@ def test_a_wrong_enrolment_is_refused(change, message, tmp_path):
 def test_a_robot_needs_only_the_dependencies_of_the_core(tmp_path):
     script = """
 import sys
-from orderwire.kernel import extras
+from orderwire.base import extras
 sys.modules.update(dict.fromkeys(extras.EXTRAS))
 extras.installed = lambda: {"orderwire-core": "1"}
 from orderwire.cli.main import main

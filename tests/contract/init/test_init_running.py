@@ -21,9 +21,9 @@ from polling import DEADLINE_S, Poller
 from process_harness.set_ups import configure, init_server, orderwire, settings
 from process_state import is_running
 
-from orderwire.chaos.processes import suspended
 from orderwire.cli.fleet import enrolment
 from orderwire.cli.main import main
+from orderwire_lab.chaos.processes import suspended
 
 until = Poller(interval_s=0.1).blocking
 

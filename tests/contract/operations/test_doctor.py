@@ -20,9 +20,9 @@ from web_harness.console import serving
 
 import orderwire
 from orderwire import Fifo, Topic, TransientLocal, Unordered
-from orderwire.aio.net.clock import GroupClock
 from orderwire.cli.main import main
-from orderwire.participant import reporting
+from orderwire.messaging import reporting
+from orderwire.net.clock import GroupClock
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.network

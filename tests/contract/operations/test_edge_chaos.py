@@ -6,7 +6,8 @@ import pytest
 from bridge_harness.processes import program
 from click.testing import CliRunner
 
-from orderwire.chaos.edge.plan import (
+from orderwire.cli.main import main
+from orderwire_lab.chaos.edge.plan import (
     FAULTS,
     INCIDENT_FAULTS,
     MQTT_STOP_FAULTS,
@@ -15,8 +16,7 @@ from orderwire.chaos.edge.plan import (
     VIEWER_FAULTS,
     WINDOW_FAULTS,
 )
-from orderwire.chaos.pubsub.network import obstacle
-from orderwire.cli.main import main
+from orderwire_lab.chaos.pubsub.network import obstacle
 
 pytestmark = [pytest.mark.serial, pytest.mark.network, pytest.mark.needs("mosquitto")]
 

@@ -11,8 +11,8 @@ from click.testing import CliRunner
 from polling import DEADLINE_S
 
 from orderwire import sync
-from orderwire.chaos.namespaces import Namespace
 from orderwire.cli.main import main
+from orderwire_lab.chaos.namespaces import Namespace
 
 pytestmark = pytest.mark.network
 BRIDGE = "bridge", "mqtt", "--url=mqtt://127.0.0.1:1", "--in=#"

@@ -19,11 +19,11 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition, 
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Topic, sync
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
-from orderwire.aio.monitoring import monitor
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
+from orderwire.net.monitoring import monitor
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.cluster import ClusterProcess
 
 pytestmark = pytest.mark.network
 HTTP = "--http=127.0.0.1:0"

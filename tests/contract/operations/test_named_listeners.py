@@ -10,8 +10,8 @@ from certificates import Authority
 from confluent_kafka import Consumer, KafkaException, Producer, admin
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerDidNotStart, BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.server.broker import BrokerDidNotStart, BrokerProcess
+from orderwire.server.cluster import ClusterProcess
 
 
 def brokers_of(client):

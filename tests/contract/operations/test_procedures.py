@@ -20,11 +20,11 @@ from polling import DEADLINE_S
 from process_harness.systemd_unit import TEMPLATE
 from snippets import section, snippets
 
-from orderwire.aio.child_process import reap, spawn
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
+from orderwire.net.child_process import reap, spawn
+from orderwire.net.zookeeper.server import managed_zookeeper
+from orderwire.server.broker import BrokerProcess
 
 TOPICS = [mode.value for mode in Mode]
 PARTITIONS = [(topic, index) for topic in TOPICS for index in range(3)]

@@ -12,10 +12,10 @@ from broker_harness.corruption import create, partition, until
 from broker_harness.logs import batch
 from discovered import in_a_loop
 
-from orderwire.aio.net.deployment import Ports
-from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.disk_usage import DiskLevel
 from orderwire.broker.log.space import DiskSpace, Headroom
+from orderwire.broker.server.server import BrokerServer
+from orderwire.net.deployment import Ports
 
 pytestmark = pytest.mark.network
 TOTAL, MINIMUM = 100 << 30, 1 << 30

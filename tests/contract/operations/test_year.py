@@ -10,7 +10,7 @@ import pytest
 from sweeps import swept
 from year_harness.clock import simulated_environment
 
-from orderwire.aio.child_process import log_tail, reap, spawn
+from orderwire.net.child_process import log_tail, reap, spawn
 
 pytestmark = [
     pytest.mark.network,

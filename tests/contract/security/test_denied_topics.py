@@ -9,17 +9,17 @@ from lake_harness.frames import Frame
 from lake_harness.plant import Polls
 from lake_harness.recorders import listed
 
-from orderwire.incidents.excerpt import ExcerptRequest, read_window
-from orderwire.persistence.names import ALIASES_TOPIC
-from orderwire.persistence.records import SCHEMA_HEADER
-from orderwire.persistence.schemas import SCHEMAS_TOPIC, encode_schema, reference
-from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import find_gaps
 from orderwire.pipeline.errors import TopicAccessError
 from orderwire.pipeline.ingestion import status_watch
-from orderwire.schemas import Schema
-from orderwire.web.client import ConsoleBrokers
-from orderwire.web.fleet.watch import FleetWatch
+from orderwire.recorder.incidents.excerpt import ExcerptRequest, read_window
+from orderwire.records.names import ALIASES_TOPIC
+from orderwire.records.records import SCHEMA_HEADER
+from orderwire.records.schema_topic import SCHEMAS_TOPIC, encode_schema, reference
+from orderwire.records.schemas import Schema
+from orderwire.records.status.topics import status_topic
+from orderwire.server.console.client import ConsoleBrokers
+from orderwire.server.console.fleet.watch import FleetWatch
 
 pytestmark = pytest.mark.network
 DENIALS = pytest.mark.parametrize("denied", ["ALL", "READ"])

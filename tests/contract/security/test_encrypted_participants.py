@@ -30,12 +30,12 @@ from orderwire import (
     TransientLocal,
     sync,
 )
-from orderwire.aio.net.addresses import join_address, split_address
-from orderwire.aio.net.identity import Identity
-from orderwire.aio.pubsub.endpoint import Endpoint
-from orderwire.aio.security.records import Sealer, new_key
-from orderwire.aio.total.relay import ChannelRelay, RelaySettings
-from orderwire.recorder.upload.brokers import Brokers
+from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
+from orderwire.messaging.transport.endpoint import Endpoint
+from orderwire.net.addresses import join_address, split_address
+from orderwire.net.identity import Identity
+from orderwire.net.security.records import Sealer, new_key
+from orderwire.spool.upload.brokers import Brokers
 
 pytestmark = pytest.mark.network
 
@@ -461,10 +461,10 @@ async def test_total_order_bypasses_a_black_hole(secured, mtu, warning, ca, monk
         return original(udp, data, address) if len(data) <= mtu - 28 else len(data)
 
     monkeypatch.setattr(socket.socket, "sendto", send)
-    monkeypatch.setattr("orderwire.aio.net.datagram._enable_offload", lambda _: False)
-    monkeypatch.setattr("orderwire.aio.pubsub.endpoint.datagram_bytes", lambda _: 1_472)
+    monkeypatch.setattr("orderwire.net.datagram._enable_offload", lambda _: False)
+    monkeypatch.setattr("orderwire.messaging.transport.endpoint.datagram_bytes", lambda _: 1_472)
     monkeypatch.setattr(
-        "orderwire.aio.pubsub.stream.PeerStream.is_near", False
+        "orderwire.messaging.transport.stream.PeerStream.is_near", False
     )  # bursts use datagrams
     own = {name: ca.credentials(name) if secured else None for name in ("relay", "ana", "ben")}
     async with relay_with(own.pop("relay")) as (_, order), group(**own) as (ana, ben):

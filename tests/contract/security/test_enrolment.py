@@ -16,14 +16,14 @@ from web_harness.console import Api, console
 from web_harness.fleet import status_records
 
 from orderwire import Fifo, LocalProtocolError, Persistent, Topic, sync
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.cli.main import main
-from orderwire.persistence.records import HEADER, PREFIX_HEADER, RecordHeader, encode_header
-from orderwire.persistence.status.records import Drop, encode_status, status_key
 from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet, ingest_table
 from orderwire.pipeline.log.kafka_client import CLIENTS
-from orderwire.web.fleet.roster import SourceRoster
+from orderwire.records.records import HEADER, PREFIX_HEADER, RecordHeader, encode_header
+from orderwire.records.status.follower import StatusFollower
+from orderwire.records.status.records import Drop, encode_status, status_key
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.console.fleet.roster import SourceRoster
 
 pytestmark = pytest.mark.network
 
@@ -212,7 +212,7 @@ def test_a_revoked_user_loses_the_console(operator, tmp_path):
 
 
 def test_retention_bounds_what_a_robot_can_write(operator, monkeypatch):
-    monkeypatch.setattr("orderwire.fleet.access._INTERNAL_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr("orderwire.recorder.enrolment.access._INTERNAL_BYTES_MAX", 1 << 20)
     operator.enrol("g/r1")
     assert operator.fleet("revoke", "g/r1").exit_code == 0
     login = operator.enrol("g/r1", "--retention-mib=1", "--record-mib=1")

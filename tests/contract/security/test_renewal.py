@@ -19,16 +19,16 @@ from polling import DEADLINE_S, Poller
 from protocol_harness.discovery_net import RecordingPeer
 
 from orderwire import Credentials, Fifo, LocalProtocolError, Participant, SelectiveTotal, Topic
-from orderwire.aio.net import renewal
-from orderwire.aio.net.addresses import join_address, split_address
-from orderwire.aio.net.identity import Identity
-from orderwire.aio.security.authority import Authority
-from orderwire.aio.total.relay import ChannelRelay, RelaySettings
-from orderwire.aio.zookeeper.access import ZookeeperAccess
-from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.errors import ZookeeperRefused
-from orderwire.aio.zookeeper.server import ManagedZookeeper, ZookeeperServerSettings, ZookeeperTls
 from orderwire.cli.main import main
+from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
+from orderwire.net import renewal
+from orderwire.net.addresses import join_address, split_address
+from orderwire.net.identity import Identity
+from orderwire.net.security.authority import Authority
+from orderwire.net.zookeeper.access import ZookeeperAccess
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.net.zookeeper.errors import ZookeeperRefused
+from orderwire.net.zookeeper.server import ManagedZookeeper, ZookeeperServerSettings, ZookeeperTls
 
 pytestmark = pytest.mark.network
 
@@ -133,7 +133,7 @@ async def test_a_connection_ends_with_its_certificate_and_returns_with_the_renew
 
 @in_a_loop
 async def test_datagram_keys_do_not_outlive_their_connection(ca, monkeypatch):
-    monkeypatch.setattr("orderwire.aio.pubsub.connections.KEYS_LINGER_S", 0.05)
+    monkeypatch.setattr("orderwire.messaging.transport.connections.KEYS_LINGER_S", 0.05)
     async with pair(member(ca, "ana"), member(ca, "ben")) as (ana, ben):
         await ana._endpoint.connections.close()  # it could still send datagrams
         await until(lambda: not ben._endpoint.connections.keys.keyring.sessions)

@@ -20,13 +20,13 @@ from loopback import free_members
 from polling import DEADLINE_S, Poller
 
 from orderwire import Credentials, Fifo, LocalProtocolError, Participant, Topic
-from orderwire.aio.net import renewal
-from orderwire.aio.net.addresses import split_address
-from orderwire.aio.net.renewal import TlsFiles
-from orderwire.aio.net.tls import require_valid, why_invalid
-from orderwire.aio.zookeeper.access import ZookeeperAccess
-from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.server import ManagedZookeeper, ZookeeperServerSettings, ZookeeperTls
+from orderwire.net import renewal
+from orderwire.net.addresses import split_address
+from orderwire.net.renewal import TlsFiles
+from orderwire.net.tls import require_valid, why_invalid
+from orderwire.net.zookeeper.access import ZookeeperAccess
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.net.zookeeper.server import ManagedZookeeper, ZookeeperServerSettings, ZookeeperTls
 
 pytestmark = pytest.mark.network
 

@@ -9,10 +9,10 @@ from confluent_kafka.admin import AclBinding, AclBindingFilter, AdminClient
 from kafka_cluster import until
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.fleet.access import own_topics
-from orderwire.persistence.names import ALIASES_TOPIC, CLOCK_TOPIC
 from orderwire.pipeline.errors import TopicAccessError
+from orderwire.recorder.enrolment.access import own_topics
+from orderwire.records.names import ALIASES_TOPIC, CLOCK_TOPIC
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.network
 

@@ -15,8 +15,8 @@ from kafka_cluster import until
 from polling import DEADLINE_S
 from snippets import ROOT, Snippet, run_in_shell, snippets
 
-from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import find_gaps
+from orderwire.records.status.topics import status_topic
 
 pytestmark = pytest.mark.network
 INTERNAL = "_orderwire_aliases", "_orderwire_schemas", "_orderwire_clock"

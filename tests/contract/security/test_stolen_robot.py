@@ -22,11 +22,11 @@ from namespaces import network
 from polling import DEADLINE_S, Poller
 from snippets import ROOT, snippets
 
-from orderwire.persistence.records import HEADER, PREFIX_HEADER, RecordHeader, encode_header
 from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet
 from orderwire.pipeline.log.kafka_client import CLIENTS
-from orderwire.web.client import ConsoleBrokers
-from orderwire.web.fleet.watch import FleetWatch
+from orderwire.records.records import HEADER, PREFIX_HEADER, RecordHeader, encode_header
+from orderwire.server.console.client import ConsoleBrokers
+from orderwire.server.console.fleet.watch import FleetWatch
 
 pytestmark = pytest.mark.network
 

@@ -15,9 +15,9 @@ from click.testing import CliRunner
 from confluent_kafka import KafkaException, admin
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.net.addresses import split_address
 from orderwire.cli.main import main
+from orderwire.net.addresses import split_address
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.network
 

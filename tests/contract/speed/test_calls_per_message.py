@@ -30,9 +30,9 @@ class Reading:
 
 @pytest.fixture(autouse=True)
 def bursts_do_not_depend_on_speed(monkeypatch):
-    monkeypatch.setattr("orderwire.participant.bursts.sending.SPAN_NS_MAX", 4 * 10**9)
-    monkeypatch.setattr("orderwire.participant.bursts.sending.LONE_AFTER_NS", 60 * 10**9)
-    monkeypatch.setattr("orderwire.participant.domain.ChannelDomain.burst_bytes", lambda *_: 60_000)
+    monkeypatch.setattr("orderwire.messaging.bursts.sending.SPAN_NS_MAX", 4 * 10**9)
+    monkeypatch.setattr("orderwire.messaging.bursts.sending.LONE_AFTER_NS", 60 * 10**9)
+    monkeypatch.setattr("orderwire.messaging.domain.ChannelDomain.burst_bytes", lambda *_: 60_000)
 
 
 @contextmanager

@@ -53,7 +53,7 @@ def test_version_names_the_build():
 
 @pytest.mark.usefixtures("built")
 def test_samples_that_wait_for_the_log_cost_no_garbage_collection():
-    code = "import gc, orderwire.recorder.record as r; print(gc.is_tracked(r.Record()))"
+    code = "import gc, orderwire.spool.record as r; print(gc.is_tracked(r.Record()))"
     assert python("-c", code) == "False\n"
 
 
@@ -70,7 +70,7 @@ def test_seeded_runs_deliver_the_same():
 @pytest.mark.usefixtures("built")
 def test_an_edited_source_is_not_shadowed(checkout):
     assert python("-c", STATUS, path=checkout / "src") == "None\n"
-    with (checkout / "src/orderwire/ordering/bursts.py").open("a") as source:
+    with (checkout / "src/orderwire/messaging/causal/core/bursts.py").open("a") as source:
         source.write("print('edited')\n")
     assert python("-c", STATUS, path=checkout / "src").startswith("edited\nthe sources changed")
 

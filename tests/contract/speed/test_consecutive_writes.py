@@ -26,14 +26,14 @@ from orderwire import (
     Trace,
     Unordered,
 )
-from orderwire.aio.pubsub.frames import DatagramKind
-from orderwire.aio.pubsub.streaming import Reassembly
-from orderwire.ordering.pdu import Delivered
-from orderwire.research.sim.causal.replay import replay_inputs
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.verdict import Verdict
+from orderwire.messaging.causal.core.pdu import Delivered
+from orderwire.messaging.transport.frames import DatagramKind
+from orderwire.messaging.transport.streaming import Reassembly
 from orderwire.trace import MemorySink
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.sim.causal.replay import replay_inputs
 
 pytestmark = pytest.mark.network
 
@@ -109,8 +109,8 @@ class LosesFirstLarge:
 )
 @on_loop
 async def test_topics_with_different_readers_share_a_burst(order, monkeypatch):
-    monkeypatch.setattr("orderwire.participant.bursts.sending.SPAN_NS_MAX", 3 * 10**9)
-    monkeypatch.setattr("orderwire.participant.bursts.sending.LONE_AFTER_NS", 60 * 10**9)
+    monkeypatch.setattr("orderwire.messaging.bursts.sending.SPAN_NS_MAX", 3 * 10**9)
+    monkeypatch.setattr("orderwire.messaging.bursts.sending.LONE_AFTER_NS", 60 * 10**9)
     rng, names = random.Random(4), ("ana", "ben", "carl")
     audiences = ["b", "c", "bc", "a", "ac"]
     async with group(*names, impairment=LosesFirstLarge()) as members:
@@ -185,8 +185,8 @@ async def test_a_failed_deferred_send_is_raised_and_counted(monkeypatch):
     def fail(*_, **__):
         raise MemoryError("no buffer")
 
-    monkeypatch.setattr("orderwire.participant.bursts.sending.SPAN_NS_MAX", 4 * 10**9)
-    monkeypatch.setattr("orderwire.participant.bursts.sending.LONE_AFTER_NS", 60 * 10**9)
+    monkeypatch.setattr("orderwire.messaging.bursts.sending.SPAN_NS_MAX", 4 * 10**9)
+    monkeypatch.setattr("orderwire.messaging.bursts.sending.LONE_AFTER_NS", 60 * 10**9)
     async with pair() as (ana, writer, reader):
         writer.write(b"first")
         with monkeypatch.context() as broken:

@@ -11,8 +11,8 @@ from polling import DEADLINE_S, Poller
 
 from orderwire import DeltaCausal, EndpointSettings, Fifo, Topic, Unordered, sync
 from orderwire._compiled import why_interpreted
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.pubsub.shared_memory import HELD_SLOTS_MAX
+from orderwire.messaging.transport.shared_memory import HELD_SLOTS_MAX
+from orderwire.net.clock import GroupClock
 
 pytestmark = pytest.mark.network
 
@@ -22,7 +22,7 @@ DIRECT_WRITES, WRITES_MAX = 50, 5_000
 
 @pytest.fixture(autouse=True)
 def every_write_is_lone(monkeypatch):
-    monkeypatch.setattr("orderwire.participant.bursts.sending.LONE_AFTER_NS", 0)
+    monkeypatch.setattr("orderwire.messaging.bursts.sending.LONE_AFTER_NS", 0)
 
 
 def group(*more, ca=None, **settings):

@@ -14,12 +14,12 @@ from polling import DEADLINE_S
 from total_groups import DeliveryLog
 from view_cluster import QUICK, Process, start_relay
 
-from orderwire.aio.net.addresses import join_address
-from orderwire.aio.total.views import group_path
-from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.base.extras import EXTRAS
 from orderwire.cli.channel import command
-from orderwire.kernel.extras import EXTRAS
+from orderwire.messaging.total.sockets.views import group_path
+from orderwire.net.addresses import join_address
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 pytestmark = pytest.mark.network
 

@@ -20,7 +20,7 @@ from service_harness.voter_groups import (
 )
 
 from orderwire import BufferFullError, MemberChange, MembershipLostError, Topic, TransientLocal
-from orderwire.participant.total.hub.messages import Submit
+from orderwire.messaging.total.hub.messages import Submit
 
 pytestmark = pytest.mark.network
 
@@ -242,7 +242,7 @@ async def test_clients_that_join_together_leave_no_gap_in_a_writers_samples(topi
 
 @in_a_loop
 async def test_a_reader_that_is_far_behind_makes_only_its_writers_wait(monkeypatch):
-    monkeypatch.setattr("orderwire.participant.total.hub.sessions.BEHIND_BYTES", 1 << 20)
+    monkeypatch.setattr("orderwire.messaging.total.hub.sessions.BEHIND_BYTES", 1 << 20)
     other = Topic("book/quotes", ORDER)
     async with people("slow") as group:
         a, b, c = await serving(group)

@@ -15,8 +15,8 @@ from orderwire import (
     TransientLocal,
     Volatile,
 )
-from orderwire.aio.net.addresses import join_address
-from orderwire.aio.total.relay import ChannelRelay
+from orderwire.messaging.total.sockets.relay import ChannelRelay
+from orderwire.net.addresses import join_address
 
 pytestmark = pytest.mark.network
 
@@ -36,9 +36,9 @@ async def write_until_held(writer):
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
-    monkeypatch.setattr("orderwire.participant.total.holding.EXCESS_BYTES", 100_000)
-    monkeypatch.setattr("orderwire.participant.total.holding.STALLED_S", 0.05)
-    monkeypatch.setattr("orderwire.participant.total.group.FULL_CHECK_S", 0.05)
+    monkeypatch.setattr("orderwire.messaging.total.holding.EXCESS_BYTES", 100_000)
+    monkeypatch.setattr("orderwire.messaging.total.holding.STALLED_S", 0.05)
+    monkeypatch.setattr("orderwire.messaging.total.group.FULL_CHECK_S", 0.05)
 
 
 @pytest.mark.parametrize("durability", [Volatile(), TransientLocal()], ids=["volatile", "durable"])

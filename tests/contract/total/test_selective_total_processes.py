@@ -10,12 +10,12 @@ import pytest
 from total_topic_member import TOPICS
 from view_cluster import QUICK, Process, rest, start_relay, until
 
-from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.kernel.patterns import Pattern
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import open_source
-from orderwire.verify.oracles.selective_total import Logs
-from orderwire.verify.verdict import Verdict
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import open_source
+from orderwire.audit.verdict import Verdict
+from orderwire.base.patterns import Pattern
+from orderwire.net.zookeeper.server import managed_zookeeper
+from orderwire_lab.oracles.selective_total import Logs
 
 pytestmark = pytest.mark.network
 

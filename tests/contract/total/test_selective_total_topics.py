@@ -22,9 +22,9 @@ from orderwire import (
     Topic,
     TransientLocal,
 )
-from orderwire.aio.net.addresses import join_address
-from orderwire.aio.total.relay import ChannelRelay, RelaySettings
-from orderwire.participant.total.domain import TotalDomain
+from orderwire.messaging.total.domain import TotalDomain
+from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
+from orderwire.net.addresses import join_address
 
 pytestmark = pytest.mark.network
 

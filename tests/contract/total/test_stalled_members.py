@@ -11,8 +11,8 @@ from polling import DEADLINE_S, NEVER_S
 from view_cluster import QUICK, start_relay
 
 from orderwire import MembershipLostError, Participant, SelectiveTotal, Topic, TotalGroup
-from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.kernel import ms
+from orderwire.base import ms
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 pytestmark = pytest.mark.network
 

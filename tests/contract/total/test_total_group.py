@@ -12,14 +12,14 @@ from polling import DEADLINE_S
 from total_groups import DeliveryLog, fixed_group, run_until_delivered
 
 from orderwire import LocalProtocolError, TotalGroup, TotalGroupSettings
-from orderwire.aio.net.addresses import join_address
-from orderwire.aio.total.frames import RelayCall, Up, encode_join, encode_up
-from orderwire.aio.total.pdus import encode_pdu
-from orderwire.aio.total.port import Deaf
-from orderwire.aio.total.relay import ChannelRelay, RelaySettings
-from orderwire.kernel import Destinations
-from orderwire.ordering.total.settings import Delivery
-from orderwire.participant.total.settings import HEARTBEAT_MAX_NS
+from orderwire.base import Destinations
+from orderwire.messaging.total.core.settings import Delivery
+from orderwire.messaging.total.settings import HEARTBEAT_MAX_NS
+from orderwire.messaging.total.sockets.frames import RelayCall, Up, encode_join, encode_up
+from orderwire.messaging.total.sockets.pdus import encode_pdu
+from orderwire.messaging.total.sockets.port import Deaf
+from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
+from orderwire.net.addresses import join_address
 
 pytestmark = pytest.mark.network
 
@@ -63,7 +63,7 @@ def test_losses_are_repaired_in_order(repeats: bool) -> None:
 
 @in_a_loop
 async def test_a_member_polls_again_only_after_the_relay_has_returned_its_poll(monkeypatch):
-    monkeypatch.setattr("orderwire.aio.total.port.STALLED_S", 600.0)
+    monkeypatch.setattr("orderwire.messaging.total.sockets.port.STALLED_S", 600.0)
     async with fixed_group(2) as (relay, (writer, reader)):
         core, held = writer._member.core, []
         with monkeypatch.context() as slow:

@@ -10,16 +10,16 @@ from discovered import in_a_loop
 from total_groups import DeliveryLog, read_all, run_until_delivered, swapped, write_to_subsets
 
 from orderwire import TotalGroup, TotalGroupSettings, Trace
-from orderwire.aio.total.relay import ChannelRelay, RelaySettings
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource, open_source
+from orderwire.audit.report import TOTAL_ORDER_CHECKS
+from orderwire.audit.verdict import Verdict
+from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
 from orderwire.trace.errors import TraceError
 from orderwire.trace.events import EventKind
 from orderwire.trace.reader import read_trace
 from orderwire.trace.schema import events_from_table
 from orderwire.trace.sinks import MemorySink
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource, open_source
-from orderwire.verify.report import TOTAL_ORDER_CHECKS
-from orderwire.verify.verdict import Verdict
 
 pytestmark = pytest.mark.network
 

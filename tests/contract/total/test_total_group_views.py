@@ -8,7 +8,7 @@ import pytest
 from polling import DEADLINE_S
 from view_cluster import QUICK, busy, rest, until, view_cluster
 
-from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 pytestmark = pytest.mark.network
 

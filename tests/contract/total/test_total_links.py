@@ -11,8 +11,8 @@ from polling import DEADLINE_S
 from total_groups import fixed_group
 
 from orderwire import TotalGroup, TotalGroupSettings
-from orderwire.aio.total.relay import ChannelRelay, RelaySettings
-from orderwire.aio.total.transport import RelayEndpoint
+from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
+from orderwire.messaging.total.sockets.transport import RelayEndpoint
 
 pytestmark = pytest.mark.network
 
@@ -27,8 +27,8 @@ def traffic(host, direction):
 @pytest.mark.parametrize("lossy", [False, True])
 def test_a_backlog_uses_the_stream_of_a_near_path_without_loss(lossy, monkeypatch):
     monkeypatch.setattr(RelayEndpoint, "is_lossy", lambda _: lossy)
-    monkeypatch.setattr("orderwire.aio.pubsub.stream.PeerStream.is_near", True)
-    monkeypatch.setattr("orderwire.aio.pubsub.link.Link._prefers_stream", lambda *_: False)
+    monkeypatch.setattr("orderwire.messaging.transport.stream.PeerStream.is_near", True)
+    monkeypatch.setattr("orderwire.messaging.transport.link.Link._prefers_stream", lambda *_: False)
     payloads = [number.to_bytes(200) for number in range(1_000)]
     settings = TotalGroupSettings(datagram_bytes_max=1_400, linger_ns=0)
 

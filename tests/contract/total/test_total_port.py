@@ -8,13 +8,13 @@ import pytest
 from discovered import in_a_loop, until
 from total_groups import DeliveryLog, fixed_group, run_until_delivered
 
-from orderwire.aio.discovery.host import monotonic_now
-from orderwire.aio.total.pdus import (
+from orderwire.base import ms
+from orderwire.messaging.discovery.sockets.host import monotonic_now
+from orderwire.messaging.total.sockets.pdus import (
     RELAY_ID,
 )
-from orderwire.aio.total.port import ChannelPort, PortSettings
-from orderwire.aio.total.relay import ChannelRelay, RelaySettings
-from orderwire.kernel import ms
+from orderwire.messaging.total.sockets.port import ChannelPort, PortSettings
+from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
 
 pytestmark = pytest.mark.network
 
@@ -188,7 +188,7 @@ async def test_a_malformed_datagram_resets_only_its_connection():
 
 @in_a_loop
 async def test_a_member_of_another_version_is_refused_on_both_sides(monkeypatch, caplog):
-    monkeypatch.setattr("orderwire.aio.total.frames.VERSION", 3)
+    monkeypatch.setattr("orderwire.messaging.total.sockets.frames.VERSION", 3)
     why = "it uses relay protocol 3, the relay 2; upgrade the one that runs the older release"
     async with ports(1) as (_, port):
         assert why in port.refused

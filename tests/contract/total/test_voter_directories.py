@@ -15,10 +15,10 @@ from polling import DEADLINE_S
 from service_harness.voter_groups import ORDER, VOTERS, names_in_view, node_of, people
 
 from orderwire import LocalProtocolError, Participant, SelectiveTotal, Topic, sync
-from orderwire.aio.total import voter_file
-from orderwire.aio.total.voter_file import VoterFile
 from orderwire.cli.main import main
-from orderwire.ordering.total.voting.messages import Accept, Accepted, Prepare, Promise
+from orderwire.messaging.total.core.voting.messages import Accept, Accepted, Prepare, Promise
+from orderwire.messaging.total.sockets import voter_file
+from orderwire.messaging.total.sockets.voter_file import VoterFile
 
 pytestmark = pytest.mark.network
 

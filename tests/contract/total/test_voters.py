@@ -17,7 +17,7 @@ from service_harness.voter_groups import (
 )
 
 from orderwire import LocalProtocolError, MembershipLostError, SelectiveTotal, Topic
-from orderwire.participant.routing.order_keys import order_from_key
+from orderwire.messaging.routing.order_keys import order_from_key
 
 pytestmark = pytest.mark.network
 

@@ -8,14 +8,14 @@ from polling import DEADLINE_S, NEVER_S
 from protocol_harness.endpoints import Log, endpoints, run, until
 
 from orderwire import DeltaCausal, Participant, Topic
-from orderwire.kernel import ms
+from orderwire.base import ms
 
 pytestmark = pytest.mark.network
 
 
 @pytest.fixture(autouse=True)
 def _short_grace(monkeypatch):
-    monkeypatch.setattr("orderwire.aio.pubsub.presence.GONE_AFTER_S", 0.05)
+    monkeypatch.setattr("orderwire.messaging.transport.presence.GONE_AFTER_S", 0.05)
 
 
 @pytest.mark.parametrize("names", [("ana", "ben"), ("ben", "ana")], ids=["dials", "accepts"])

@@ -16,8 +16,8 @@ from orderwire import (
     Topic,
     Unordered,
 )
-from orderwire.aio.net.addresses import join_address
-from orderwire.aio.total.relay import ChannelRelay, RelaySettings
+from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
+from orderwire.net.addresses import join_address
 
 pytestmark = pytest.mark.network
 

@@ -35,15 +35,15 @@ from orderwire import (
     TransientLocal,
     Unordered,
 )
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.net import datagram
-from orderwire.aio.pubsub import shared_memory
-from orderwire.aio.pubsub.dialling import MemberDialler
-from orderwire.aio.pubsub.local_pairing import Pairing
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.verdict import Verdict
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
+from orderwire.messaging.transport import shared_memory
+from orderwire.messaging.transport.dialling import MemberDialler
+from orderwire.messaging.transport.local_pairing import Pairing
+from orderwire.net import datagram
 from orderwire.trace import MemorySink
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.verdict import Verdict
 
 pytestmark = [
     pytest.mark.network,
@@ -434,7 +434,7 @@ async def test_zero_copy_arrays_are_aligned(link):
 @pytest.mark.parametrize("link", [{}, NETWORK], ids=["local", "network"])
 @in_a_loop
 async def test_frames_that_are_written_together_reach_an_idle_reader(link, monkeypatch):
-    monkeypatch.setattr("orderwire.aio.pubsub.channel.CATCH_UP_NS", 10**12)
+    monkeypatch.setattr("orderwire.messaging.transport.channel.CATCH_UP_NS", 10**12)
     topic, image = Topic("cameras", CAUSAL), bytes(1920 * 1080 * 3)
     async with group(ana={}, ben=link) as (ana, ben):
         reader = ben.reader(topic, zero_copy=True)

@@ -18,11 +18,11 @@ from orderwire import (
     Topic,
     Unordered,
 )
-from orderwire.aio.net.tcp_congestion import TcpController
-from orderwire.aio.pubsub import congestion
-from orderwire.aio.pubsub.outbound import WAITING_BYTES_MAX
-from orderwire.aio.pubsub.packet import LARGE_BYTES
-from orderwire.aio.pubsub.stream import PeerStream
+from orderwire.messaging.transport import congestion
+from orderwire.messaging.transport.outbound import WAITING_BYTES_MAX
+from orderwire.messaging.transport.packet import LARGE_BYTES
+from orderwire.messaging.transport.stream import PeerStream
+from orderwire.net.tcp_congestion import TcpController
 
 pytestmark = pytest.mark.network
 
@@ -31,7 +31,7 @@ OPTIONS = {"restarted": False, "settings": EndpointSettings(local=False, datagra
 
 @pytest.fixture(autouse=True)
 def bursts_do_not_depend_on_speed(monkeypatch):
-    monkeypatch.setattr("orderwire.participant.bursts.sending.SPAN_NS_MAX", 10**9)
+    monkeypatch.setattr("orderwire.messaging.bursts.sending.SPAN_NS_MAX", 10**9)
     monkeypatch.setattr(PeerStream, "is_near", True)
 
 

@@ -11,7 +11,7 @@ from polling import DEADLINE_S
 from protocol_harness.endpoints import run, until
 
 from orderwire import DeltaCausal, Fifo, Participant, Topic
-from orderwire.aio.net.datagram import DatagramSocket, open_socket
+from orderwire.net.datagram import DatagramSocket, open_socket
 
 pytestmark = [pytest.mark.network, pytest.mark.needs("root")]
 

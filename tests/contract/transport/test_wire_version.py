@@ -10,14 +10,14 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, SelectiveTotal, Topic
-from orderwire.aio.net.addresses import join_address, split_address
-from orderwire.aio.pubsub.stream import StreamHello
-from orderwire.aio.pubsub.version import MAGIC
-from orderwire.aio.total.relay import ChannelRelay
-from orderwire.participant import matching
-from orderwire.participant.control import Declarations
-from orderwire.participant.discovery import announcer
-from orderwire.participant.total.membership import ViewMembership
+from orderwire.messaging import matching
+from orderwire.messaging.control import Declarations
+from orderwire.messaging.discovery import announcer
+from orderwire.messaging.total.membership import ViewMembership
+from orderwire.messaging.total.sockets.relay import ChannelRelay
+from orderwire.messaging.transport.stream import StreamHello
+from orderwire.messaging.transport.version import MAGIC
+from orderwire.net.addresses import join_address, split_address
 
 pytestmark = pytest.mark.network
 

@@ -8,16 +8,16 @@ from broker_harness.replication_histories import broken, history
 from confluent_kafka import Producer
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.kernel import LocalProtocolError
+from orderwire.audit.replicated.history import write_history
+from orderwire.base import LocalProtocolError
 from orderwire.pipeline.analysis.named_source import NamedTopic
-from orderwire.research.generators import discovery_synthetic as discovery
-from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.console import audits
+from orderwire.server.console.audits import run_audit
 from orderwire.trace.errors import TraceError
 from orderwire.trace.reader import record_bytes, write_trace
-from orderwire.verify.replicated.history import write_history
-from orderwire.web import audits
-from orderwire.web.audits import run_audit
+from orderwire_lab.generators import discovery_synthetic as discovery
+from orderwire_lab.generators.group_synthetic import GroupTraceSettings, synthetic_group
 
 
 def test_total_order_violations_are_drawn(tmp_path):

@@ -16,13 +16,13 @@ from web_harness.console import chromium, console
 from web_harness.lakes import ingest_with_a_gap, times, write_tags
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, Trace, Unordered
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.research.generators.synthetic import (
+from orderwire.server.broker import BrokerProcess
+from orderwire.sync import Participant
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.sync import Participant
 
 pytestmark = pytest.mark.needs("chromium")
 

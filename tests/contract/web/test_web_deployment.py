@@ -23,8 +23,8 @@ from view_cluster import until
 from web_harness.console import Api, serving
 
 from orderwire import Fifo, Persistent, SelectiveTotal, Topic
+from orderwire.server.console.app import STATIC
 from orderwire.sync import Participant
-from orderwire.web.app import STATIC
 
 
 def test_a_cluster_with_total_order_and_a_failed_broker(tmp_path):

@@ -17,10 +17,10 @@ from playwright.sync_api import expect
 from polling import DEADLINE_S
 from web_harness.console import chromium, console, serving
 
-from orderwire.chaos.wires import Wires
 from orderwire.cli.main import main
-from orderwire.persistence.ingest_groups import GROUP_PREFIX, IngestHeartbeat
 from orderwire.pipeline import Lake, find_gaps
+from orderwire.records.ingest_groups import GROUP_PREFIX, IngestHeartbeat
+from orderwire_lab.chaos.wires import Wires
 
 pytestmark = pytest.mark.needs("mosquitto")
 

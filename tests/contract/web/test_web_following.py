@@ -19,11 +19,11 @@ from orderwire import (
     TransientLocal,
     sync,
 )
-from orderwire.aio.net.identity import Identity
-from orderwire.participant.discovery.domain_settings import DomainSettings
-from orderwire.participant.flow import tap
-from orderwire.web import following
-from orderwire.web.following import FollowRequest, MessagePoller
+from orderwire.messaging.discovery.domain_settings import DomainSettings
+from orderwire.messaging.flow import tap
+from orderwire.net.identity import Identity
+from orderwire.server.console import following
+from orderwire.server.console.following import FollowRequest, MessagePoller
 
 pytestmark = pytest.mark.network
 

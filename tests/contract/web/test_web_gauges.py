@@ -21,14 +21,14 @@ from web_harness.console import serving
 from web_harness.prometheus import Prometheus
 
 from orderwire import Fifo, Persistent, Schema, Topic
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.base.names import topic_name
 from orderwire.cli.main import main
-from orderwire.kernel.names import topic_name
-from orderwire.persistence.names import kafka_name
+from orderwire.records.names import kafka_name
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.console.client import ConsoleBrokers
+from orderwire.server.console.gauges import watch
+from orderwire.server.console.gauges.selection import GaugeSelection
 from orderwire.sync import Participant
-from orderwire.web.client import ConsoleBrokers
-from orderwire.web.gauges import watch
-from orderwire.web.gauges.selection import GaugeSelection
 
 pytestmark = pytest.mark.network
 HOUR_S = 3_600
@@ -292,13 +292,13 @@ def test_a_restart_neither_forgets_nor_refreshes_a_silent_device(broker, site, t
 
 
 def test_values_outlast_an_outage_and_a_replaced_log(tmp_path, site, monkeypatch):
-    monkeypatch.setattr("orderwire.web.client.REQUEST_S", DEADLINE_S)
+    monkeypatch.setattr("orderwire.server.console.client.REQUEST_S", DEADLINE_S)
     with exporting(address := free_address(), f"{site}=(value)") as exporter:
         with BrokerProcess.start(tmp_path / "first", listen=address):
             send(address, site, "1", "2")
             assert exporter.read() == {f"{site} (value)": 2}
         with monkeypatch.context() as patch:
-            patch.setattr("orderwire.web.client.REQUEST_S", 0.1)
+            patch.setattr("orderwire.server.console.client.REQUEST_S", 0.1)
             assert (exporter.read(), exporter.metric("readable")) == ({f"{site} (value)": 2}, 0)
         with BrokerProcess.start(tmp_path / "second", listen=address):
             send(address, site, "3")

@@ -15,12 +15,12 @@ from polling import DEADLINE_S
 from web_harness.console import console
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.persistence.records import HEADER, Cause, RecordHeader, encode_header
+from orderwire.records.records import HEADER, Cause, RecordHeader, encode_header
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.console import messages
+from orderwire.server.console.causality import CauseSearch, read_causality
+from orderwire.server.console.messages import MessageSelection, read_page
 from orderwire.sync import Participant
-from orderwire.web import messages
-from orderwire.web.causality import CauseSearch, read_causality
-from orderwire.web.messages import MessageSelection, read_page
 
 pytestmark = pytest.mark.network
 CAUSAL = DeltaCausal(lifetime_ms=60_000)

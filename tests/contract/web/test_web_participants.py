@@ -11,15 +11,15 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import DeltaCausal, Fifo, Participant, Topic, Trace, TransientLocal, Unordered
-from orderwire.aio.discovery.local import has_local_members
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.net.identity import Identity
-from orderwire.participant import reporting
-from orderwire.participant.discovery.domain_settings import DomainSettings
+from orderwire.audit.batch.audit import audit
+from orderwire.messaging import reporting
+from orderwire.messaging.discovery.domain_settings import DomainSettings
+from orderwire.messaging.discovery.sockets.local import has_local_members
+from orderwire.net.clock import GroupClock
+from orderwire.net.identity import Identity
 from orderwire.pipeline.analysis.audit.source import find_source
-from orderwire.verify.batch.audit import audit
-from orderwire.web import polling
-from orderwire.web.participants import Participants
+from orderwire.server.console import polling
+from orderwire.server.console.participants import Participants
 
 pytestmark = pytest.mark.network
 

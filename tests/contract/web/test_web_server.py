@@ -15,18 +15,18 @@ from polling import DEADLINE_S
 from view_cluster import until
 from web_harness.console import Api, console
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.net.kafka_connection import KafkaConnection
-from orderwire.aio.net.kafka_groups import fetch_commits
 from orderwire.cli.main import main
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.clients.connection import KafkaConnection
+from orderwire.kafka.clients.groups import fetch_commits
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.offset_fetch import (
     OffsetFetchResponse,
     OffsetFetchResponsePartition,
     OffsetFetchResponseTopic,
 )
-from orderwire.web.logins import FAILURES_MAX
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.console.logins import FAILURES_MAX
 
 pytestmark = pytest.mark.network
 HUGE = bytes(range(256)) * 3_000

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 from web_harness.console import console
 
 from orderwire import Fifo, Persistent, Schema, Topic
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
+from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.network

@@ -25,16 +25,16 @@ from polling import DEADLINE_S
 from web_harness.console import Api, console
 from web_harness.lakes import delete_by_vector, ingest_with_a_gap, times, write_tags
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.up import _console_users
-from orderwire.participant.discovery.domain_settings import DomainSettings
+from orderwire.messaging.discovery.domain_settings import DomainSettings
 from orderwire.pipeline import Lake
 from orderwire.pipeline.log.kafka_client import CLIENTS
-from orderwire.web.app import ConsoleSettings
-from orderwire.web.polling import UnavailableError
-from orderwire.web.server import serving
-from orderwire.web.tables import lakes, routes
-from orderwire.web.tables.view import View
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.console.app import ConsoleSettings
+from orderwire.server.console.polling import UnavailableError
+from orderwire.server.console.server import serving
+from orderwire.server.console.tables import lakes, routes
+from orderwire.server.console.tables.view import View
 
 pytestmark = pytest.mark.network
 START, HOUR = 1_740_000_000_000, 3_600_000

@@ -16,21 +16,21 @@ from certificates import Authority
 from polling import DEADLINE_S, Poller
 from process_state import is_running
 
-from orderwire.aio.zookeeper.access import ZookeeperAccess
-from orderwire.aio.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
-from orderwire.aio.zookeeper.errors import (
+from orderwire.base import NS_PER_MS, LocalProtocolError
+from orderwire.net.zookeeper.access import ZookeeperAccess
+from orderwire.net.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
+from orderwire.net.zookeeper.errors import (
     NoZnode,
     ZnodeExists,
     ZnodeNotEmpty,
     ZookeeperRefused,
     ZookeeperUnavailable,
 )
-from orderwire.aio.zookeeper.server import (
+from orderwire.net.zookeeper.server import (
     ZookeeperServerSettings,
     ZookeeperTls,
     managed_zookeeper,
 )
-from orderwire.kernel import NS_PER_MS, LocalProtocolError
 
 pytestmark = pytest.mark.network
 

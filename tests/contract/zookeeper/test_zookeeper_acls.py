@@ -9,12 +9,8 @@ from random import Random
 
 import pytest
 
-from orderwire.aio.cluster.zookeeper_acls import AclStore
-from orderwire.aio.zookeeper.client import ClientSettings, ZookeeperClient
-from orderwire.aio.zookeeper.errors import ZookeeperUnavailable
-from orderwire.aio.zookeeper.folder import ZnodeFolder
-from orderwire.aio.zookeeper.scope import SessionScope
-from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.base import NS_PER_S
+from orderwire.broker.cluster.zookeeper_acls import AclStore
 from orderwire.broker.security.acls import (
     BINDINGS_MAX,
     AclsDamaged,
@@ -25,7 +21,11 @@ from orderwire.broker.security.acls import (
     ResourceType,
     encode_rules,
 )
-from orderwire.kernel import NS_PER_S
+from orderwire.net.zookeeper.client import ClientSettings, ZookeeperClient
+from orderwire.net.zookeeper.errors import ZookeeperUnavailable
+from orderwire.net.zookeeper.folder import ZnodeFolder
+from orderwire.net.zookeeper.scope import SessionScope
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 pytestmark = pytest.mark.network
 

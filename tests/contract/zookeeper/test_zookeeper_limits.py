@@ -7,13 +7,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from orderwire.aio.cluster.zookeeper_protection import replace_user
-from orderwire.aio.zookeeper.access import ZookeeperAccess
-from orderwire.aio.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
-from orderwire.aio.zookeeper.errors import ZookeeperRefused
-from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.kernel import NS_PER_S
-from orderwire.kernel.znodes import Create
+from orderwire.base import NS_PER_S
+from orderwire.base.znodes import Create
+from orderwire.broker.cluster.zookeeper_protection import replace_user
+from orderwire.net.zookeeper.access import ZookeeperAccess
+from orderwire.net.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
+from orderwire.net.zookeeper.errors import ZookeeperRefused
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 pytestmark = pytest.mark.network
 

@@ -6,9 +6,9 @@ import socket
 
 import pytest
 
-from orderwire.aio.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
-from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.kernel import NS_PER_MS
+from orderwire.base import NS_PER_MS
+from orderwire.net.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 
 @pytest.mark.network

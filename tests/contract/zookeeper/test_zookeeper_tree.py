@@ -13,11 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from polling import DEADLINE_S
 
-from orderwire.aio.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
-from orderwire.aio.zookeeper.errors import MultiRefused, ZnodeFailure
-from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.kernel import NS_PER_S
-from orderwire.kernel.znodes import (
+from orderwire.base import NS_PER_S
+from orderwire.base.znodes import (
     CheckVersion,
     Command,
     Create,
@@ -30,7 +27,10 @@ from orderwire.kernel.znodes import (
     Set,
     Znode,
 )
-from orderwire.research.sim.replication.zookeeper_tree import WatchHint, ZookeeperTree
+from orderwire.net.zookeeper.client import ClientSettings, ZkSession, ZookeeperClient
+from orderwire.net.zookeeper.errors import MultiRefused, ZnodeFailure
+from orderwire.net.zookeeper.server import managed_zookeeper
+from orderwire_lab.sim.replication.zookeeper_tree import WatchHint, ZookeeperTree
 
 pytestmark = pytest.mark.network
 

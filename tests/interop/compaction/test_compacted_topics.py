@@ -14,10 +14,10 @@ from broker_harness.transactional import client, create, producer
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.broker.log import DiskStorage
 from orderwire.broker.replication.settings import Mode
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.cluster import ClusterProcess
 
 QUICK = ["--cleaner-interval-ms=100", "--cleaner-keys=20"]
 COMPACT = {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"}

@@ -11,8 +11,8 @@ from broker_harness.transactional import read
 from loopback import free_members
 from polling import DEADLINE_S
 
-from orderwire.aio.child_process import reap, spawn
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.net.child_process import reap, spawn
+from orderwire.server.broker import BrokerProcess
 
 WORKER = """
 bootstrap.servers={broker}

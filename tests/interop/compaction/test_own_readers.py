@@ -11,11 +11,11 @@ from confluent_kafka import Producer
 from polling import DEADLINE_S
 
 from orderwire import OrderwireError, Persistent, Topic, Unordered, sync
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.log.client import ReadLimits
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange
 from orderwire.pipeline.log.topic_probe import NativeProbe
+from orderwire.server.broker import BrokerProcess
 
 COMPACT = {"cleanup.policy": "compact", "max.compaction.lag.ms": "1", "delete.retention.ms": "0"}
 

@@ -21,10 +21,10 @@ from confluent_kafka import (
 from confluent_kafka.admin import AdminClient, NewPartitions
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.delete_topics import DeleteTopicsRequest
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.cluster import ClusterProcess
 
 OPTIONS = ("--group-consumer-heartbeat-interval-ms=100", "--rebalance-delay-ms=0")
 OFFSETS = "__consumer_offsets"

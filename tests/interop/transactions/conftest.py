@@ -3,8 +3,8 @@
 import pytest
 from apache_kafka import running_kafka
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.cluster import ClusterProcess
 
 
 @pytest.fixture(scope="session")

@@ -13,8 +13,8 @@ from apache_kafka import java
 from broker_harness.kafka_raw import RawClient
 from broker_harness.transactional import create, read
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.kafka.apis import ApiKey
+from orderwire.server.broker import BrokerProcess
 
 
 class Proxy(socketserver.ThreadingTCPServer):

@@ -16,15 +16,15 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 from confluent_kafka.admin import NewTopic
 from polling import DEADLINE_S
 
-from orderwire.aio.child_process import reap, spawn
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.zookeeper.server import managed_zookeeper
 from orderwire.broker.internal_topics import standalone_topic
 from orderwire.cli.main import main
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.describe_cluster import DescribeClusterRequest
 from orderwire.kafka.generated.describe_transactions import DescribeTransactionsRequest
 from orderwire.kafka.generated.list_transactions import ListTransactionsRequest
+from orderwire.net.child_process import reap, spawn
+from orderwire.net.zookeeper.server import managed_zookeeper
+from orderwire.server.broker import BrokerProcess
 
 
 def send_request(address, key, version, body):

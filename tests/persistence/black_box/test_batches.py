@@ -11,9 +11,9 @@ from spool_harness.recording import Log, recording
 
 from orderwire import Fifo, Participant
 from orderwire.broker.wire.compression import Compression
-from orderwire.persistence.records import decode_header
-from orderwire.recorder.spool import appender, batches
-from orderwire.schemas import Schema
+from orderwire.records.records import decode_header
+from orderwire.records.schemas import Schema
+from orderwire.spool import appender, batches
 
 MAP = bytes(range(100)) * 3_000
 

@@ -10,13 +10,13 @@ from namespaces import network
 from polling import DEADLINE_S
 
 from orderwire import Participant
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.chaos.processes import suspended
-from orderwire.persistence.requests import requests_topic
-from orderwire.recorder.ring import requests
-from orderwire.recorder.spool import appender, watch
-from orderwire.recorder.status import reporter
-from orderwire.recorder.status.run import BridgeRole
+from orderwire.records.requests import requests_topic
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool import appender, watch
+from orderwire.spool.ring import requests
+from orderwire.spool.status import reporter
+from orderwire.spool.status.run import BridgeRole
+from orderwire_lab.chaos.processes import suspended
 
 SPEED = 80
 INTERVALS = {

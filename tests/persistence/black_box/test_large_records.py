@@ -18,13 +18,13 @@ from spool_harness.recording import Log, recording
 from orderwire import Participant, PersistenceError, Persistent
 from orderwire.broker.wire.compression import Compression
 from orderwire.cli.topic import command as topic_command
-from orderwire.persistence.durability import RECORD_BYTES_LIMIT
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.log.client import ReadLimits
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange
-from orderwire.recorder.spool.uplink import LargeClass
-from orderwire.web.log import opened
+from orderwire.records.durability import RECORD_BYTES_LIMIT
+from orderwire.server.console.log import opened
+from orderwire.spool.uplink import LargeClass
 
 MAP = bytes(range(100)) * 3_000
 DEFAULT_LIMIT = {"receive.message.max.bytes": "100000000"}

@@ -11,13 +11,13 @@ from click.testing import CliRunner
 from mcap.reader import make_reader
 from msgspec.structs import replace
 
-from orderwire.bridges.mqtt.properties import RETAIN
 from orderwire.cli.main import main
-from orderwire.incidents import latched, scan
-from orderwire.persistence.bridged import DDS
-from orderwire.persistence.names import ALIASES_TOPIC, kafka_name, shared_name
-from orderwire.persistence.records import HEADER, RecordHeader, encode_header
-from orderwire.persistence.status.records import (
+from orderwire.recorder.incidents import latched, scan
+from orderwire.recorder.mqtt.properties import RETAIN
+from orderwire.records.bridged import DDS
+from orderwire.records.names import ALIASES_TOPIC, kafka_name, shared_name
+from orderwire.records.records import HEADER, RecordHeader, encode_header
+from orderwire.records.status.records import (
     Continuity,
     KeptInterval,
     LatchedUpload,
@@ -30,7 +30,7 @@ from orderwire.persistence.status.records import (
     encode_status,
     status_key,
 )
-from orderwire.persistence.status.topics import status_topic
+from orderwire.records.status.topics import status_topic
 
 DAY = 86_400
 both_layouts = pytest.mark.parametrize("shared", [True, False], ids=["shared", "own"])

@@ -11,10 +11,10 @@ from spool_harness.disk import volatile_disk
 from spool_harness.ring import LIMIT, Camera, time_of
 from spool_harness.store import files_of, restore
 
-from orderwire.persistence.bridged import RETAINED
-from orderwire.persistence.status.records import WriterPresence
-from orderwire.recorder.ring import files, windows
-from orderwire.recorder.ring.ledger import read_ledger
+from orderwire.records.bridged import RETAINED
+from orderwire.records.status.records import WriterPresence
+from orderwire.spool.ring import files, windows
+from orderwire.spool.ring.ledger import read_ledger
 
 
 @pytest.fixture(autouse=True)

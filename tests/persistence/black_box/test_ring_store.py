@@ -13,9 +13,9 @@ from spool_harness.disk import volatile_disk
 from spool_harness.ring import LIMIT, SECOND, Camera, time_of
 from spool_harness.store import files_of, restore
 
-from orderwire.kernel.intervals import difference
-from orderwire.recorder.ring import files, windows
-from orderwire.recorder.ring.ledger import FILES, offset_ns
+from orderwire.base.intervals import difference
+from orderwire.spool.ring import files, windows
+from orderwire.spool.ring.ledger import FILES, offset_ns
 
 
 @pytest.fixture(autouse=True)

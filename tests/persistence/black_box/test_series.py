@@ -5,10 +5,10 @@ from random import Random
 import pytest
 from order_harness.series import SimulatedBridge
 
-from orderwire.persistence import merge as merging
-from orderwire.persistence.entries import Entry, MergeLimits
-from orderwire.persistence.merge import Merge
-from orderwire.persistence.records import decode_header, series_marker, series_of
+from orderwire.records import merge as merging
+from orderwire.records.entries import Entry, MergeLimits
+from orderwire.records.merge import Merge
+from orderwire.records.records import decode_header, series_marker, series_of
 
 SEEDS = range(20)
 

@@ -6,10 +6,10 @@ from msgspec.structs import replace
 from spool_harness.ring import Camera, time_of
 from web_harness.fleet import status_records
 
-from orderwire.persistence.status.fold import StatusFold
-from orderwire.persistence.status.records import encode_status
-from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline.account.kept import unrequested
+from orderwire.records.status.fold import StatusFold
+from orderwire.records.status.records import encode_status
+from orderwire.records.status.topics import status_topic
 
 
 def overwritten(*views):

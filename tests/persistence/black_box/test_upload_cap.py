@@ -12,7 +12,7 @@ from polling import DEADLINE_S
 from spool_harness.counting_proxy import proxied_broker
 
 from orderwire import Participant
-from orderwire.recorder.spool import sockets, uplink
+from orderwire.spool import sockets, uplink
 
 RATE = 250_000
 STEP_S = 0.05

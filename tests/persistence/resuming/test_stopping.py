@@ -30,7 +30,7 @@ from orderwire import (
     Topic,
     sync,
 )
-from orderwire.aio.total.relay import ChannelRelay
+from orderwire.messaging.total.sockets.relay import ChannelRelay
 
 each_callback = pytest.mark.parametrize("kind", ["plain", "async", "thread"])
 

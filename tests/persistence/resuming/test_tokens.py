@@ -23,7 +23,7 @@ from confluent_kafka.admin import NewTopic
 from polling import DEADLINE_S
 
 from orderwire import LocalProtocolError, Participant, PersistenceError, Position
-from orderwire.persistence.tokens import decode_token
+from orderwire.records.tokens import decode_token
 
 FIXTURE = json.loads(Path(__file__).with_name("token-1.json").read_text())
 

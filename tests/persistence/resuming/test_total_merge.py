@@ -5,15 +5,15 @@ from random import Random
 
 import pytest
 
-from orderwire.kernel import NS_PER_S
-from orderwire.participant.persistent.agreed import recent
-from orderwire.persistence.entries import Entry, MergeLimits
-from orderwire.persistence.journal import RECENT_STREAMS, ReaderJournal
-from orderwire.persistence.marks import LOST_CAUSE, Needed, decode_marks, encode_marks
-from orderwire.persistence.past import Past
-from orderwire.persistence.records import StreamSpread
-from orderwire.persistence.tokens import decode_token
-from orderwire.persistence.total_merge import MergeHole, TotalMerge
+from orderwire.base import NS_PER_S
+from orderwire.messaging.persistent.agreed import recent
+from orderwire.records.entries import Entry, MergeLimits
+from orderwire.records.journal import RECENT_STREAMS, ReaderJournal
+from orderwire.records.marks import LOST_CAUSE, Needed, decode_marks, encode_marks
+from orderwire.records.past import Past
+from orderwire.records.records import StreamSpread
+from orderwire.records.tokens import decode_token
+from orderwire.records.total_merge import MergeHole, TotalMerge
 
 SEEDS = [*range(30), 297]
 
@@ -172,7 +172,7 @@ def test_compaction_leaves_no_hole():
 
 @pytest.mark.parametrize("partitions", [1, 2])
 def test_clients_that_come_and_go_are_forgotten(monkeypatch, partitions):
-    monkeypatch.setattr("orderwire.persistence.total_merge.STREAMS_KEPT", 80)
+    monkeypatch.setattr("orderwire.records.total_merge.STREAMS_KEPT", 80)
     entries = agreed([*range(1, 400), 5, 5, 400, 401, 402])
     for entry in entries:
         entry.causes, entry.source = recent(entry.causes), f"client {entry.stream}"

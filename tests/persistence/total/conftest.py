@@ -1,7 +1,7 @@
 import pytest
 from view_cluster import QUICK
 
-from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 
 @pytest.fixture(scope="session")

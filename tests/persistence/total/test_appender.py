@@ -28,17 +28,17 @@ from orderwire import (
     Topic,
     Trace,
 )
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.launch.cluster import ClusterProcess
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import open_source
 from orderwire.broker.replication.settings import Mode
-from orderwire.ordering.total.voting.messages import Founding
-from orderwire.participant.total.hub.register import decode_register
-from orderwire.participant.total.hub.transactions import HubTransactions
-from orderwire.persistence.records import decode_header
+from orderwire.messaging.total.core.voting.messages import Founding
+from orderwire.messaging.total.hub.register import decode_register
+from orderwire.messaging.total.hub.transactions import HubTransactions
 from orderwire.pipeline.analysis.audit.logs import audit_log
-from orderwire.recorder.failures import AppendDeniedError
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import open_source
+from orderwire.records.records import decode_header
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.cluster import ClusterProcess
+from orderwire.spool.failures import AppendDeniedError
 
 pytestmark = pytest.mark.network
 
@@ -236,7 +236,7 @@ async def test_a_service_outlives_each_broker_of_a_cluster(active_active_cluster
 
 @asynchronous
 async def test_a_token_outlasts_the_deletion_of_every_record(brokers, name, monkeypatch):
-    monkeypatch.setattr("orderwire.persistence.journal.PAGE_SAMPLES", 1)
+    monkeypatch.setattr("orderwire.records.journal.PAGE_SAMPLES", 1)
     async with service(brokers, name, cause_timeout_ms=100) as group:
         for payload in numbers(3):
             group.writer.write(payload)

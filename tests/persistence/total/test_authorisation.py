@@ -21,10 +21,10 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Participant
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.recorder.failures import AppendDeniedError
-from orderwire.recorder.stream import Stream
-from orderwire.recorder.timeline import Timeline
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool.failures import AppendDeniedError
+from orderwire.spool.stream import Stream
+from orderwire.spool.timeline import Timeline
 
 each_appender = pytest.mark.parametrize("is_spooled", [False, True], ids=["memory", "spool"])
 

@@ -37,18 +37,18 @@ from orderwire import (
     Trace,
     UnknownOrderError,
 )
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.kernel import NS_PER_S
-from orderwire.participant.persistent.fetching import Fetcher
-from orderwire.participant.total.durable import log_tail
-from orderwire.participant.total.durable.log_tail import TAIL_RECORDS, find_last_samples
-from orderwire.persistence.one_history import MARKED
-from orderwire.persistence.records import GROUP_HEADER
-from orderwire.persistence.samples import FIXED, TAG
-from orderwire.persistence.tokens import Mark, decode_token, encode_token
+from orderwire.audit.verdict import Verdict
+from orderwire.base import NS_PER_S
+from orderwire.messaging.persistent.fetching import Fetcher
+from orderwire.messaging.total.durable import log_tail
+from orderwire.messaging.total.durable.log_tail import TAIL_RECORDS, find_last_samples
 from orderwire.pipeline.analysis.audit.logs import audit_log
-from orderwire.recorder.upload.brokers import Brokers
-from orderwire.verify.verdict import Verdict
+from orderwire.records.one_history import MARKED
+from orderwire.records.records import GROUP_HEADER
+from orderwire.records.samples import FIXED, TAG
+from orderwire.records.tokens import Mark, decode_token, encode_token
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool.upload.brokers import Brokers
 
 TEN_MINUTES_NS = 600 * NS_PER_S
 QUICK = {"cause_timeout_ms": 100}

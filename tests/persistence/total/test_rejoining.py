@@ -21,9 +21,9 @@ from service_harness.total_log import (
 from service_harness.voter_groups import ORDER, VOTERS, names_in_view, people
 
 from orderwire import MembershipLostError, Topic, TransientLocal, UnknownOrderError
-from orderwire.aio.net.clock import GroupClock
-from orderwire.participant.persistent import agreed
-from orderwire.persistence.past import Past
+from orderwire.messaging.persistent import agreed
+from orderwire.net.clock import GroupClock
+from orderwire.records.past import Past
 
 pytestmark = pytest.mark.network
 
@@ -161,7 +161,7 @@ async def test_last_values_outlast_an_exclusion(orderwire_broker, name, zookeepe
 async def test_last_values_of_former_memberships_are_evicted_first_and_counted(
     orderwire_broker, name, zookeeper, monkeypatch, limit, value, memberships, kept, evicted
 ):
-    monkeypatch.setattr(f"orderwire.participant.transient.{limit}", value)
+    monkeypatch.setattr(f"orderwire.messaging.transient.{limit}", value)
     async with service(orderwire_broker, name, zookeeper) as group:
         for keys in memberships:
             await exclude(group.client)
@@ -229,8 +229,8 @@ async def test_a_new_group_with_a_slow_clock_follows_the_log(orderwire_broker, n
 async def test_a_replica_learns_that_a_new_group_has_missed_its_samples(
     orderwire_broker, name, zookeeper, monkeypatch
 ):
-    monkeypatch.setattr("orderwire.participant.total.durable.takeovers.ALONE_OWN_S", 3_600)
-    monkeypatch.setattr("orderwire.participant.total.durable.takeovers.ALONE_S", 3_600)
+    monkeypatch.setattr("orderwire.messaging.total.durable.takeovers.ALONE_OWN_S", 3_600)
+    monkeypatch.setattr("orderwire.messaging.total.durable.takeovers.ALONE_S", 3_600)
     async with service(orderwire_broker, name, zookeeper) as group:
         await group.client.close()
         writer, reader = group.b.writer(group.topic), group.readers[1]

@@ -32,10 +32,10 @@ from orderwire import (
     SelectiveTotal,
     Topic,
 )
-from orderwire.aio.total.relay import ChannelRelay
-from orderwire.participant.replica import repeats
-from orderwire.participant.replica.snapshots import SnapshotFile, encode_snapshot
-from orderwire.participant.total.hub.transactions import HubTransactions
+from orderwire.messaging.replica import repeats
+from orderwire.messaging.replica.snapshots import SnapshotFile, encode_snapshot
+from orderwire.messaging.total.hub.transactions import HubTransactions
+from orderwire.messaging.total.sockets.relay import ChannelRelay
 
 pytestmark = pytest.mark.network
 

@@ -20,17 +20,17 @@ from service_harness.total_log import (
 )
 
 from orderwire import MissingSamplesError, Participant, Persistent, SelectiveTotal, Trace
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.total.relay import ChannelRelay
-from orderwire.participant.total.durable.appending import GAP_ATTEMPTS, Remainder, Takeover
-from orderwire.participant.total.durable.held import HeldMessage, HeldStream
-from orderwire.participant.total.durable.reports import StreamInfo
-from orderwire.persistence.routing import Router
-from orderwire.persistence.samples import Envelope
+from orderwire.messaging.total.durable.appending import GAP_ATTEMPTS, Remainder, Takeover
+from orderwire.messaging.total.durable.held import HeldMessage, HeldStream
+from orderwire.messaging.total.durable.reports import StreamInfo
+from orderwire.messaging.total.sockets.relay import ChannelRelay
 from orderwire.pipeline.analysis.audit.logs import audit_log
+from orderwire.records.routing import Router
+from orderwire.records.samples import Envelope
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.network
-DURABLE = "orderwire.participant.total.durable"
+DURABLE = "orderwire.messaging.total.durable"
 
 
 async def deliver_unlogged(group, logged=5, total=20):

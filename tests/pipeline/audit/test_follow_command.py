@@ -15,8 +15,8 @@ from snippets import Snippet, run_in_shell, section, snippets
 from orderwire.cli.main import main
 from orderwire.pipeline import DataLossError, TopicChangedError, follow_audit
 from orderwire.pipeline.log import kafka_client
-from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.trace.reader import record_bytes
+from orderwire_lab.generators.synthetic import SyntheticSettings, synthetic_table
 
 STOPPED = Event()
 STOPPED.set()

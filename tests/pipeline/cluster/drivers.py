@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from pyspark import TaskContext
 from pyspark.sql.streaming.query import StreamingQuery
 
+from orderwire.base.tabular.locations import locate, put
 from orderwire.cli.main import main
 from orderwire.pipeline import causal_past, ingest_fleet, replay_order
 from orderwire.pipeline.ingestion.topic_source import TopicSource
@@ -23,7 +24,6 @@ from orderwire.pipeline.maintenance import compaction
 from orderwire.pipeline.maintenance.upkeep import Upkeep
 from orderwire.pipeline.spark import jobs, session
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.tabular.locations import locate, put
 
 
 def gated_ingest(master, servers, topic, lake, gates):

@@ -9,13 +9,13 @@ from lake_harness.lost_commits import check_complete, replace_commit, write_both
 from lake_harness.plant import KINDS, Plant, Polls
 from loopback import free_members
 
+from orderwire.base.tabular.locations import put
 from orderwire.pipeline import Lake
 from orderwire.pipeline.ingestion.failures import outage_of
 from orderwire.pipeline.maintenance import compaction
 from orderwire.pipeline.spark.failures import FAILURES
 from orderwire.pipeline.storage.conditional_put import put_if_absent
 from orderwire.pipeline.storage.delta_log import read_commit
-from orderwire.tabular.locations import put
 
 pytestmark = pytest.mark.needs("seaweedfs")
 

@@ -15,6 +15,7 @@ from lake_harness.delta_spark import optimize_as_spark
 from lake_harness.foreign_tables import Cities
 
 from orderwire import Trace
+from orderwire.base.tabular.locations import files_under, put
 from orderwire.cli.main import main
 from orderwire.pipeline.errors import InterferenceError, LakeError, WriterConflictError
 from orderwire.pipeline.journal.log import IngestLog
@@ -22,10 +23,9 @@ from orderwire.pipeline.journal.state import CommitPosition, IngestCommit
 from orderwire.pipeline.maintenance.operations import optimize, vacuum
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
-from orderwire.tabular.locations import files_under, put
 from orderwire.trace.reader import read_trace
 from orderwire.trace.schema import sort_trace
+from orderwire_lab.generators.synthetic import SyntheticSettings, synthetic_table
 
 RAW = "raw_messages"
 

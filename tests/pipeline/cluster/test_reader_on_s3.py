@@ -13,15 +13,15 @@ from lake_harness.counting_proxy import counting_proxy
 from lake_harness.reading import read, values
 from web_harness.lakes import tag_rows
 
+from orderwire.base.tabular.locations import locate
 from orderwire.pipeline import Lake
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.parts import ROW_GROUP_ROWS
 from orderwire.pipeline.storage.reader.database import LakeReader
 from orderwire.pipeline.storage.reader.scans import Scan
 from orderwire.pipeline.storage.reader.store import object_url
-from orderwire.tabular.locations import locate
-from orderwire.web.tables import lakes
-from orderwire.web.tables.view import View
+from orderwire.server.console.tables import lakes
+from orderwire.server.console.tables.view import View
 
 pytestmark = pytest.mark.needs("seaweedfs")
 

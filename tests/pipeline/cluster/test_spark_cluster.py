@@ -31,25 +31,25 @@ from registry_harness.producers import framed_avro, record
 from registry_harness.server import RegistryServer
 from web_harness.lakes import tag_rows
 
-from orderwire.aio.child_process import kill_group
-from orderwire.persistence.enrolled import samples_topic
-from orderwire.persistence.records import SCHEMA_HEADER
-from orderwire.persistence.schemas import SCHEMAS_TOPIC, encode_schema, reference
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.base.tabular.locations import files_under, put
+from orderwire.net.child_process import kill_group
 from orderwire.pipeline import TopicSource, ingest_fleet
 from orderwire.pipeline.journal.fleet_layout import POSITION, home_of
 from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.research.generators.synthetic import (
+from orderwire.records.enrolled import samples_topic
+from orderwire.records.records import SCHEMA_HEADER
+from orderwire.records.schema_topic import SCHEMAS_TOPIC, encode_schema, reference
+from orderwire.records.schemas import Schema
+from orderwire.trace.publish import TopicSink
+from orderwire.trace.reader import write_trace
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.schemas import Schema
-from orderwire.tabular.locations import files_under, put
-from orderwire.trace.publish import TopicSink
-from orderwire.trace.reader import write_trace
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
 
 pytestmark = pytest.mark.spark
 DRIVERS = Path(__file__).with_name("drivers.py")

@@ -18,7 +18,7 @@ from orderwire.cli.main import main
 from orderwire.pipeline import Lake, find_gaps, optimize
 from orderwire.pipeline.maintenance import compaction, upkeep
 from orderwire.pipeline.storage import checkpoints, retention
-from orderwire.web.tables import lakes
+from orderwire.server.console.tables import lakes
 
 pytestmark = pytest.mark.needs("seaweedfs")
 TABLES = 12

@@ -10,12 +10,12 @@ from lake_harness.inline_spark import inline_spark
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, totals
 
+from orderwire.base.tabular.locations import files_under
 from orderwire.pipeline import Lake, Maintenance, find_gaps, vacuum
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.erase import erase
 from orderwire.pipeline.erasure.search import files_with
 from orderwire.pipeline.maintenance.upkeep import Upkeep
-from orderwire.tabular.locations import files_under
 
 pytestmark = pytest.mark.needs("seaweedfs")
 

@@ -12,15 +12,15 @@ from robot_harness import jazzy
 from sweeps import swept
 
 from orderwire import Schema
-from orderwire.persistence.records import SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_VERIFIED
-from orderwire.persistence.schemas import reference
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.decoding.rows import RowMaker
-from orderwire.schemas import SchemaError
-from orderwire.schemas.ros2 import Ros2Types
+from orderwire.records.records import SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_VERIFIED
+from orderwire.records.schema_topic import reference
+from orderwire.records.schemas import SchemaError
+from orderwire.records.schemas.ros2 import Ros2Types
 
 pytestmark = pytest.mark.needs("ros2")
 

@@ -8,10 +8,10 @@ from lake_harness.robots import NAME, Robots, version
 from polling import DEADLINE_S
 
 from orderwire import Schema
-from orderwire.persistence.schemas import encode_schema, schemas_topic
 from orderwire.pipeline import ingest_fleet, ingest_table
 from orderwire.pipeline.decoding.encodings import sources
-from orderwire.schemas.verification import definition_hash
+from orderwire.records.schema_topic import encode_schema, schemas_topic
+from orderwire.records.schemas.verification import definition_hash
 
 UNDEFINED = Schema(NAME, "cdr")
 FIRST, SWAPPED = version("float32 heat, float32 amps"), version("float32 amps, float32 heat")

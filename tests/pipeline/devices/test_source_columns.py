@@ -14,8 +14,8 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 from registry_harness.tables import Table
 
-from orderwire.persistence.records import HEADER, RecordHeader, encode_header
 from orderwire.pipeline import OptionError, TopicSource, ingest_table
+from orderwire.records.records import HEADER, RecordHeader, encode_header
 
 S = 10**9
 NOW = 1_760_000_000 * S

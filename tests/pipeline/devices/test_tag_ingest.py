@@ -10,7 +10,7 @@ from lake_harness.inline_spark import inline_spark
 from registry_harness.sparkplug import metric, payload
 
 from orderwire import Fifo, Persistent, Schema, Topic
-from orderwire.kernel.names import topic_name
+from orderwire.base.names import topic_name
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.decoding.formats.sparkplug.format import Sparkplug
 from orderwire.pipeline.decoding.formats.tags.format import Tags

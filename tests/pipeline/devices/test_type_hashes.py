@@ -10,12 +10,12 @@ from lake_harness.robots import NAME, Robots, version
 from rosbags.typesys import Stores, get_types_from_msg, get_typestore
 
 from orderwire import Schema
-from orderwire.bags.blocks import SampleDetails
-from orderwire.bags.playback import open_bag
-from orderwire.bags.recorder import McapWriter
-from orderwire.persistence.records import TYPE_HASH_HEADER, TYPE_VERIFIED
 from orderwire.pipeline import Lake, ingest_files
-from orderwire.schemas.ros2 import Ros2Types
+from orderwire.records.bags.blocks import SampleDetails
+from orderwire.records.bags.playback import open_bag
+from orderwire.records.bags.recorder import McapWriter
+from orderwire.records.records import TYPE_HASH_HEADER, TYPE_VERIFIED
+from orderwire.records.schemas.ros2 import Ros2Types
 
 CDR = b"\0\1\0\0"
 UNDEFINED = Schema(NAME, "cdr")

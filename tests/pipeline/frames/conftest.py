@@ -7,7 +7,7 @@ from lake_harness.frames import Frame
 from loopback import free_members
 
 from orderwire import Fifo, Persistent, Topic
-from orderwire.kernel.names import topic_name
+from orderwire.base.names import topic_name
 from orderwire.sync import Participant
 
 

@@ -13,9 +13,9 @@ from lake_harness.frames import Frame, produce, struct
 from lake_harness.inline_spark import inline_spark
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.decoding.formats.tags.format import Tags
+from orderwire.server.broker import BrokerProcess
 
 FIELDS = struct(
     n=pa.float64(),

@@ -11,9 +11,9 @@ from lake_harness.frames import Frame, produce, struct
 from loopback import free_members
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline.errors import BrokerUnavailableError, DataLossError, PipelineError
 from orderwire.pipeline.log import kafka_client
+from orderwire.server.broker import BrokerProcess
 
 N = struct(n=pa.int64())
 until = Poller(interval_s=0.05).blocking

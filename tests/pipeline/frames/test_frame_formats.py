@@ -18,10 +18,10 @@ from registry_harness.server import RegistryServer
 from registry_harness.sparkplug import metric, payload
 
 from orderwire import Schema
-from orderwire.persistence.names import kafka_name
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.decoding.formats.sparkplug.format import Sparkplug
 from orderwire.pipeline.errors import SchemaLookupError
+from orderwire.records.names import kafka_name
 
 TIME = pa.timestamp("us", "UTC")
 

@@ -19,8 +19,8 @@ from polling import Poller
 from snippets import ROOT
 from spark_versions import BETWEEN, NEWEST, OLDEST, python_with
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.kernel.names import decode
+from orderwire.base.names import decode
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.spark
 

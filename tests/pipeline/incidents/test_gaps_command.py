@@ -12,12 +12,12 @@ from playwright.sync_api import expect
 from polling import DEADLINE_S
 from web_harness.console import chromium
 
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.audit.pages.timeline import timeline_page
 from orderwire.cli.main import main
-from orderwire.persistence.status.records import Drop
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.log.kafka_client import CLIENTS
-from orderwire.report.timeline import timeline_page
+from orderwire.records.status.records import Drop
+from orderwire.server.broker import BrokerProcess
 
 MARKUP = "</script><img/src=x/onerror=alert(1)>\x1b[2J"
 ONLINE = {"state": "running", "interval_ms": 10**12}

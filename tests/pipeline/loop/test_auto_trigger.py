@@ -12,8 +12,6 @@ import pytest
 from lake_harness.plant import Plant, Polls
 from lake_harness.recorders import Recorder, at, listed
 
-from orderwire.persistence.enrolled import samples_topic
-from orderwire.persistence.status.records import TRIGGER_STORM, Drop, StreamStatus, WindowStatus
 from orderwire.pipeline import Lake, OptionError, TopicSource, find_gaps, ingest_fleet
 from orderwire.pipeline.ingestion import status_watch
 from orderwire.pipeline.ingestion.auto import trigger
@@ -21,6 +19,8 @@ from orderwire.pipeline.ingestion.fleet import destination
 from orderwire.pipeline.log import kafka_client
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.maintenance.upkeep import Upkeep
+from orderwire.records.enrolled import samples_topic
+from orderwire.records.status.records import TRIGGER_STORM, Drop, StreamStatus, WindowStatus
 
 
 class Robot(Recorder):

@@ -17,16 +17,16 @@ from polling import DEADLINE_S, Poller
 from pyspark.sql.types import LongType, StructType
 
 from orderwire import pipeline
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.wire.batch import walk
 from orderwire.cli.main import main
-from orderwire.persistence.lost_offsets import RepairPendingError, find_lost_offsets
-from orderwire.persistence.names import kafka_name
 from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet, ingest_table
 from orderwire.pipeline.errors import CorruptLogError, DataLossError, ReadStuckError
 from orderwire.pipeline.ingestion.builtin import ingest, start_ingest
 from orderwire.pipeline.source.options import parse_options
 from orderwire.pipeline.source.readers import OrderwireReader, OrderwireStreamReader
+from orderwire.records.lost_offsets import RepairPendingError, find_lost_offsets
+from orderwire.records.names import kafka_name
+from orderwire.server.broker import BrokerProcess
 
 STREAM = "plant/heat"
 LOST = {

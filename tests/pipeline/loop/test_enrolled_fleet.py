@@ -16,12 +16,12 @@ from polling import DEADLINE_S
 
 from orderwire import Schema
 from orderwire.cli.main import main
-from orderwire.persistence.enrolled import samples_topic
-from orderwire.persistence.records import SCHEMA_HEADER
-from orderwire.persistence.schemas import LogSchemas, reference
-from orderwire.persistence.status import records as status
 from orderwire.pipeline import Lake, TopicSource, find_gaps, ingest_fleet, ingest_table
 from orderwire.pipeline.ingestion.fleet.table import FleetTable
+from orderwire.records.enrolled import samples_topic
+from orderwire.records.records import SCHEMA_HEADER
+from orderwire.records.schema_topic import LogSchemas, reference
+from orderwire.records.status import records as status
 
 LIMIT = "orderwire.pipeline.ingestion.fleet.routes.TABLES_MAX"
 REFUSED = "orderwire_refused_dead_letters"

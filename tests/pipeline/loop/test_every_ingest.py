@@ -13,7 +13,6 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Persistent, Schema, Topic
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 from orderwire.pipeline import (
     DataLossError,
@@ -27,6 +26,7 @@ from orderwire.pipeline import (
     vacuum,
 )
 from orderwire.pipeline.ingestion.bags import ingest as bags
+from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
 
 LOOP = "orderwire.pipeline.ingestion"

@@ -12,10 +12,10 @@ from loopback import free_members
 from orderwire import Fifo, Persistent, Topic
 from orderwire.cli import ingest as ingest_command
 from orderwire.cli.main import main
-from orderwire.persistence.status.records import Drop
 from orderwire.pipeline import Lake, OptionError, find_gaps
 from orderwire.pipeline.account.lakes import combined, table_reports
 from orderwire.pipeline.log.exclusion import Exclusion
+from orderwire.records.status.records import Drop
 from orderwire.sync import Participant
 
 

@@ -13,12 +13,12 @@ from lake_harness.robots import Robots, version
 from polling import DEADLINE_S
 
 from orderwire import Schema
-from orderwire.persistence.records import SCHEMA_HEADER
-from orderwire.persistence.schemas import reference
 from orderwire.pipeline import Lake, LakeError, Recovery, find_gaps, status, vacuum
 from orderwire.pipeline.ingestion.fleet.table import FleetTable
 from orderwire.pipeline.ingestion.typed.task import DecodeTask
 from orderwire.pipeline.storage import checkpoints, delta_log
+from orderwire.records.records import SCHEMA_HEADER
+from orderwire.records.schema_topic import reference
 
 
 @pytest.fixture

@@ -19,12 +19,12 @@ from lake_harness.plant import Plant, Polls
 from polling import DEADLINE_S
 from view_cluster import until
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import DataLossError, Lake, TopicSource, ingest_table
 from orderwire.pipeline.ingestion import lag
-from orderwire.web.admin import AdminRequests
-from orderwire.web.client import ConsoleClient
-from orderwire.web.fleet import ingests
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.console.admin import AdminRequests
+from orderwire.server.console.client import ConsoleClient
+from orderwire.server.console.fleet import ingests
 
 
 @pytest.fixture

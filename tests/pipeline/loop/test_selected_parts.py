@@ -12,12 +12,12 @@ from loopback import free_members
 
 from orderwire import Fifo, Persistent, Topic
 from orderwire.cli.main import main
-from orderwire.persistence.status.records import Drop
 from orderwire.pipeline import Lake, OptionError, TopicSource, find_gaps, ingest_table
 from orderwire.pipeline.account.lakes import combined, table_reports
 from orderwire.pipeline.errors import DataLossError
 from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.log.exclusion import Subset
+from orderwire.records.status.records import Drop
 from orderwire.sync import Participant
 
 

@@ -13,9 +13,9 @@ from lake_harness.ingest_model import Killed, expire_history
 from lake_harness.inline_spark import inline_spark
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, LakeError, TopicSource, find_gaps, ingest_fleet, status
 from orderwire.pipeline.ingestion.typed import dead_letters
+from orderwire.server.broker import BrokerProcess
 
 FIXTURE = Path(__file__).with_name("fleet-3.tar.xz")
 TOPICS = ("a", "b", "quiet")

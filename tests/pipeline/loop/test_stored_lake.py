@@ -11,9 +11,9 @@ from lake_harness.inline_spark import inline_spark
 from polling import DEADLINE_S
 from pyspark.sql.types import StructType
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, TopicSource, ingest_fleet, ingest_table
 from orderwire.pipeline.ingestion.builtin import ingest
+from orderwire.server.broker import BrokerProcess
 
 FIXTURE = Path(__file__).with_name("lake-2.tar.xz")
 

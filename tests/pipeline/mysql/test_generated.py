@@ -18,10 +18,10 @@ from mysql_harness.expressions import (
 from sqlglot import exp
 from sweeps import swept
 
-from orderwire.sql import dialect
-from orderwire.sql.mysql.expressions import NODES
-from orderwire.sql.mysql.functions import NAMES
-from orderwire.sql.mysql.parsing import parsed
+from orderwire.server.sql import dialect
+from orderwire.server.sql.mysql.expressions import NODES
+from orderwire.server.sql.mysql.functions import NAMES
+from orderwire.server.sql.mysql.parsing import parsed
 
 pytestmark = pytest.mark.needs("mysqld")
 seeds = pytest.mark.parametrize("seed", [0, *swept(range(1, 200))])

@@ -19,14 +19,11 @@ from pyspark.sql import functions as F
 from view_cluster import QUICK
 
 from orderwire import DeltaCausal, Participant, SelectiveTotal
-from orderwire.aio.net.addresses import join_address
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.total.relay import ChannelRelay
-from orderwire.aio.total.views import RelayPlace
-from orderwire.aio.zookeeper.server import managed_zookeeper
-from orderwire.persistence.entries import Entry, MergeLimits
-from orderwire.persistence.merge import Merge
-from orderwire.persistence.records import HEADER, Cause, RecordHeader, encode_header
+from orderwire.messaging.total.sockets.relay import ChannelRelay
+from orderwire.messaging.total.sockets.views import RelayPlace
+from orderwire.net.addresses import join_address
+from orderwire.net.clock import GroupClock
+from orderwire.net.zookeeper.server import managed_zookeeper
 from orderwire.pipeline import (
     Lake,
     OptionError,
@@ -38,6 +35,9 @@ from orderwire.pipeline import (
     replay_order,
 )
 from orderwire.pipeline.queries.order import queries, tasks
+from orderwire.records.entries import Entry, MergeLimits
+from orderwire.records.merge import Merge
+from orderwire.records.records import HEADER, Cause, RecordHeader, encode_header
 
 CAUSES = pa.list_(pa.struct([("stream", pa.int64()), ("sequence", pa.int64())]))
 

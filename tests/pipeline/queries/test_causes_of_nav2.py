@@ -17,12 +17,12 @@ from lake_harness.inline_spark import inline_spark
 from web_harness.console import chromium
 
 from orderwire.cli.main import main
-from orderwire.persistence.names import ALIASES_TOPIC
-from orderwire.persistence.records import RecordHeader, encode_header
 from orderwire.pipeline import Lake, TopicSource, causes, ingest_table
 from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.pipeline.queries.causality import latched
 from orderwire.pipeline.spark import session
+from orderwire.records.names import ALIASES_TOPIC
+from orderwire.records.records import RecordHeader, encode_header
 
 pytestmark = pytest.mark.spark
 DAY_MS = 86_400_000

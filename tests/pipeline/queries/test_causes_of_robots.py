@@ -8,10 +8,10 @@ from bridge_harness import traced_robot
 from lake_harness.inline_spark import inline_spark
 from namespaces import network
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.persistence.enrolled import samples_topic
 from orderwire.pipeline import Lake, TopicSource, causes, ingest_fleet
 from orderwire.pipeline.log.kafka_client import CLIENTS
+from orderwire.records.enrolled import samples_topic
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = [pytest.mark.spark, pytest.mark.needs("root")]
 HOPS = {"odom": 1, "cmd": 2, "touch": 3, "map": 3, "obstacles": 4, "scan": 5}

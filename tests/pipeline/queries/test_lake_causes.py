@@ -14,12 +14,12 @@ from lake_harness.inline_spark import inline_spark
 from web_harness.console import chromium
 
 from orderwire.cli.main import main
-from orderwire.persistence.node_graph import Graph, GraphNode, NodeInput, encode_graph
-from orderwire.persistence.records import Cause, RecordHeader, encode_header
 from orderwire.pipeline import Lake, OptionError, TopicSource, causes, ingest_table
 from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.pipeline.queries.causality.messages import TimeWindows
 from orderwire.pipeline.spark import session
+from orderwire.records.node_graph import Graph, GraphNode, NodeInput, encode_graph
+from orderwire.records.records import Cause, RecordHeader, encode_header
 
 pytestmark = pytest.mark.spark
 MARKUP = "</script></body><img/src=x/onerror=alert(1)>\x1b[2J"

@@ -18,9 +18,9 @@ from lake_harness.sql_service import fetch, refusal, serving
 from maven import jdbc_jars
 from snippets import ROOT, section, snippets
 
-from orderwire.aio.net.renewal import TlsFiles
-from orderwire.sql.handshake import SqlAccess
-from orderwire.web.logins import Logins
+from orderwire.net.renewal import TlsFiles
+from orderwire.server.console.logins import Logins
+from orderwire.server.sql.handshake import SqlAccess
 
 START = datetime(2026, 10, 25, 0, 30, tzinfo=UTC)
 """Berlin's clocks show 02:30 at this time, and again an hour later."""

@@ -8,10 +8,10 @@ from hashlib import sha1
 
 import pytest
 
-from orderwire.sql.errors import Code, SqlError
-from orderwire.sql.handshake import CAPABILITIES, SqlAccess
-from orderwire.sql.stream import PacketStream
-from orderwire.web.logins import Logins
+from orderwire.server.console.logins import Logins
+from orderwire.server.sql.errors import Code, SqlError
+from orderwire.server.sql.handshake import CAPABILITIES, SqlAccess
+from orderwire.server.sql.stream import PacketStream
 
 USERS = {"ana": "secret"}
 

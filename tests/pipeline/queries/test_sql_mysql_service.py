@@ -22,10 +22,10 @@ from polling import Poller
 from orderwire.cli.main import main
 from orderwire.pipeline import Lake
 from orderwire.pipeline.queries import names
-from orderwire.sql import engine
-from orderwire.sql.errors import SqlError
-from orderwire.sql.limits import Limits
-from orderwire.sql.session import SqlSession
+from orderwire.server.sql import engine
+from orderwire.server.sql.errors import SqlError
+from orderwire.server.sql.limits import Limits
+from orderwire.server.sql.session import SqlSession
 
 until = Poller(interval_s=0.01).blocking
 ROWS = 20_000

@@ -13,14 +13,14 @@ from deltalake import write_deltalake
 from lake_harness.sql_service import fetch, refusal, serving
 from polling import Poller
 
-from orderwire.aio.net.renewal import TlsFiles
+from orderwire.net.renewal import TlsFiles
 from orderwire.pipeline import Lake
 from orderwire.pipeline.queries.rows import Rows
-from orderwire.sql import engine, jobs, server
-from orderwire.sql.errors import SqlError
-from orderwire.sql.handshake import CAPABILITIES, SqlAccess
-from orderwire.sql.limits import STATEMENT_BYTES_MAX, Limits
-from orderwire.web.logins import FAILURES_MAX, Logins
+from orderwire.server.console.logins import FAILURES_MAX, Logins
+from orderwire.server.sql import engine, jobs, server
+from orderwire.server.sql.errors import SqlError
+from orderwire.server.sql.handshake import CAPABILITIES, SqlAccess
+from orderwire.server.sql.limits import STATEMENT_BYTES_MAX, Limits
 
 until = Poller(interval_s=0.05).blocking
 ENDLESS = "SELECT max(a.n % 7 + b.n % 5 - c.n % 3) FROM many a, many b, many c"
@@ -88,7 +88,7 @@ def test_queries_wait_and_connections_are_limited(service, client, monkeypatch):
 
 
 def test_a_login_needs_tls_a_password_and_permission(tmp_path, monkeypatch):
-    monkeypatch.setattr("orderwire.web.logins.FAILURE_WINDOW_S", 3_600)
+    monkeypatch.setattr("orderwire.server.console.logins.FAILURE_WINDOW_S", 3_600)
     authority = Authority(tmp_path, "plant")
     tls = TlsFiles(*authority.issue("sql")).server
     access = SqlAccess(Logins(USERS, ["ana"], {}), tls, requires_tls=True)

@@ -10,7 +10,6 @@ from lake_harness.inline_spark import inline_spark
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, listed, totals
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 from orderwire.pipeline import (
     Lake,
@@ -24,6 +23,7 @@ from orderwire.pipeline import (
 from orderwire.pipeline.account.lakes import combined, table_reports
 from orderwire.pipeline.erasure import erase as erasure
 from orderwire.pipeline.maintenance import sorting
+from orderwire.server.broker import BrokerProcess
 
 HISTORY = """time,topic,tag,value
 2025-10-25T10:59:59Z,hall 1/meter,kWh,1

@@ -18,12 +18,12 @@ from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, listed, located, totals
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, Maintenance, OptionError, TopicSource, ingest_table, optimize
 from orderwire.pipeline.account.lakes import combined, table_reports
 from orderwire.pipeline.decoding.formats.tags.columns import STORED
 from orderwire.pipeline.maintenance import sorting
 from orderwire.pipeline.sequences import segments
+from orderwire.server.broker import BrokerProcess
 
 FIXTURE = Path(__file__).with_name("tags-1.tar.xz")
 TWO_READINGS = '{"celsius": 70, "state": "run"}'

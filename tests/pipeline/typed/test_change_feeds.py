@@ -11,10 +11,10 @@ from debezium_harness.feeds import FEEDS, TABLES, produce, recorded
 from lake_harness.inline_spark import inline_spark
 from registry_harness.server import RegistryServer
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
 from orderwire.pipeline import Lake
 from orderwire.pipeline.spark import session
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.spark
 

@@ -21,11 +21,11 @@ from registry_harness.server import RegistryServer
 from snippets import ROOT
 
 from orderwire import Fifo, Persistent, Schema, Topic
-from orderwire.aio.child_process import kill_group, log_tail, reap, spawn
 from orderwire.cli.main import main
-from orderwire.persistence.names import kafka_name
+from orderwire.net.child_process import kill_group, log_tail, reap, spawn
 from orderwire.pipeline import Lake, OptionError, TopicSource, ingest_table
 from orderwire.pipeline.spark import session
+from orderwire.records.names import kafka_name
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.spark

@@ -21,7 +21,6 @@ from polling import DEADLINE_S
 from pyspark.sql import functions as F
 
 from orderwire import Fifo, Persistent, Topic
-from orderwire.persistence.names import topic_name
 from orderwire.pipeline.errors import (
     DataLossError,
     DeadLetterLimitError,
@@ -35,6 +34,7 @@ from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.typed.ingest import TableIngested, ingest_table
 from orderwire.pipeline.maintenance.operations import optimize, status, vacuum
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.records.names import topic_name
 from orderwire.sync import Participant
 
 pytestmark = pytest.mark.spark

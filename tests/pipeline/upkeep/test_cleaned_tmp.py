@@ -14,8 +14,8 @@ from confluent_kafka import Producer
 from loopback import free_members
 from polling import DEADLINE_S, Poller
 
-from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
 from orderwire.trace.reader import record_bytes
+from orderwire_lab.generators.synthetic import SyntheticSettings, synthetic_table
 
 until = Poller(interval_s=0.1).blocking
 

@@ -15,14 +15,14 @@ from polling import DEADLINE_S
 from registry_harness.sparkplug import metric, payload
 from released import unpack
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli.main import main
-from orderwire.persistence.names import kafka_name
-from orderwire.persistence.records import PREFIX_HEADER
 from orderwire.pipeline import Lake, TopicSource, ingest_fleet, ingest_table, optimize, vacuum
 from orderwire.pipeline.erasure import history
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.ingestion.builtin import ingest
+from orderwire.records.names import kafka_name
+from orderwire.records.records import PREFIX_HEADER
+from orderwire.server.broker import BrokerProcess
 
 OWNER = "Zählerwerk Süd"
 

@@ -13,13 +13,13 @@ import pytest
 from deltalake import DeltaTable
 from lake_harness.aged_lakes import FLEET, PLANT, Site
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, find_gaps
 from orderwire.pipeline.account.trimming import AccountTrimming
 from orderwire.pipeline.sequences import segments
 from orderwire.pipeline.sequences.arrivals import Arrivals
 from orderwire.pipeline.sequences.segments import Account, Segments
 from orderwire.pipeline.sequences.spans import EARLIEST_MS, Series, Span
+from orderwire.server.broker import BrokerProcess
 
 WORKLOADS = {"fleet": FLEET, "plant": PLANT}
 

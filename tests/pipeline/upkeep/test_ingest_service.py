@@ -33,12 +33,12 @@ from view_cluster import until
 from web_harness.console import Api
 from web_harness.prometheus import Prometheus
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.cli import ingest as ingest_command
 from orderwire.cli.ingest.service import IngestService
 from orderwire.cli.main import main
 from orderwire.pipeline import Lake, Maintenance
 from orderwire.pipeline.maintenance import upkeep
+from orderwire.server.broker import BrokerProcess
 
 AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
 DUCKDB_QUERY = """

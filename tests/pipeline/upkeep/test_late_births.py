@@ -6,8 +6,8 @@ from threading import Event
 from confluent_kafka.admin import AdminClient, NewTopic
 from registry_harness.sparkplug_sessions import sessions
 
-from orderwire.persistence.names import kafka_name
-from orderwire.persistence.sparkplug import REORDER_S
+from orderwire.records.names import kafka_name
+from orderwire.records.sparkplug import REORDER_S
 
 
 def test_a_birth_that_arrives_after_the_end_of_a_batch_names_its_data(devices, monkeypatch):

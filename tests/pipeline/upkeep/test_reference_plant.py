@@ -22,8 +22,8 @@ from plant_harness.site import Site, until, wait
 from polling import DEADLINE_S
 from process_harness.set_ups import configure
 
-from orderwire.chaos.processes import suspended
 from orderwire.pipeline import Lake
+from orderwire_lab.chaos.processes import suspended
 
 ROUNDS, PERIOD_S = 7, 200
 HOME, HOUR, MINUTE = ZoneInfo(SETTINGS["time_zone"]), timedelta(hours=1), timedelta(minutes=1)

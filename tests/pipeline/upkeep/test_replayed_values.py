@@ -6,8 +6,8 @@ import pytest
 from lake_harness.gap_commands import run
 
 from orderwire.pipeline import find_gaps
-from orderwire.web.tables import lakes
-from orderwire.web.tables.view import View
+from orderwire.server.console.tables import lakes
+from orderwire.server.console.tables.view import View
 
 REPLAYED, SUPERSEDED = [("mqtt-replayed", b"1")], [("mqtt-replayed", b"superseded")]
 

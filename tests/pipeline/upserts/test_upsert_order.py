@@ -17,7 +17,6 @@ from lake_harness.inline_spark import inline_spark
 from pyspark.sql.types import StructType
 
 from orderwire import DeltaCausal, SelectiveTotal
-from orderwire.persistence.records import HEADER, Cause, RecordHeader, encode_header
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.typed.ingest import TableIngested, ingest_table
@@ -25,6 +24,7 @@ from orderwire.pipeline.ingestion.typed.latest import choice, index
 from orderwire.pipeline.journal.key_order import KeyOrder
 from orderwire.pipeline.maintenance.operations import vacuum
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.records.records import HEADER, Cause, RecordHeader, encode_header
 
 NOW_MS = time.time_ns() // 1_000_000
 

@@ -25,7 +25,7 @@ def test_the_newest_version(spark, arguments):
 @pytest.mark.needs("oldest-spark")
 @pytest.mark.parametrize("version", [OLDEST, *BETWEEN])
 def test_an_older_version_has_zookeepers_jars(version):
-    program = "import orderwire.aio.zookeeper.server as z; z._jars(z.JARS + z.TLS_JARS)"
+    program = "import orderwire.net.zookeeper.server as z; z._jars(z.JARS + z.TLS_JARS)"
     subprocess.run([python_with(version), "-c", program], check=True)
 
 

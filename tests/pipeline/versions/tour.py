@@ -11,7 +11,6 @@ from pathlib import Path
 from deltalake import DeltaTable
 from pyspark.sql import functions as F
 
-from orderwire.persistence.records import HEADER, Cause, RecordHeader, encode_header
 from orderwire.pipeline import (
     Lake,
     TopicSource,
@@ -25,6 +24,7 @@ from orderwire.pipeline.queries.statements import run_statement
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.janino import compiled_class
 from orderwire.pipeline.storage.lake_files import write_parquet
+from orderwire.records.records import HEADER, Cause, RecordHeader, encode_header
 
 START_NS = 1_790_000_000 * 10**9
 RECORD = "value string, headers array<struct<key: string, value: binary>>"

@@ -12,6 +12,8 @@ import pytest
 from broker_harness.replication_shapes import random_faults, random_producers, random_settings
 from sweeps import scaled, swept
 
+from orderwire.audit.replicated.invariants import by_invariant
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError, stream
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import LogConfig, Storage
 from orderwire.broker.replication.effects import Answer, Effects
@@ -21,15 +23,13 @@ from orderwire.broker.replication.standby.messages import Follow
 from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.standby.term import Term
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError, stream
-from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.research.sim.replication.run import (
+from orderwire_lab.sim.replication.clients import ProducerSettings, WorldSettings
+from orderwire_lab.sim.replication.run import (
     ReplicationFaults,
     ReplicationOutcome,
     ReplicationRun,
     ReplicationRunSettings,
 )
-from orderwire.verify.replicated.invariants import by_invariant
 
 RUNS = scaled(3, sweep=100)
 

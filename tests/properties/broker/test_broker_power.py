@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from orderwire.broker.flush import Flush
 from orderwire.broker.internal_topics import standalone_topic
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
 from orderwire.broker.replies import Reply
 from orderwire.broker.settings import BrokerSettings
@@ -25,6 +24,7 @@ from orderwire.kafka.generated.produce import (
     ProduceRequest,
     TopicProduceData,
 )
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 SETTINGS = BrokerSettings(flush=Flush.GROUP)
 

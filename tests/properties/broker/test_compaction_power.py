@@ -10,11 +10,11 @@ from broker_harness.logs import NOW_MS
 
 from orderwire.broker.compaction.job import Compaction
 from orderwire.broker.log import LogAppended, LogConfig, MemoryStorage, PartitionLog, StorageError
-from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.storage import LogDamaged, LogOutdated
 from orderwire.broker.wire.batch import TRANSACTIONAL
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.marker import Marker, build_marker
+from orderwire_lab.sim.faulty_storage import FaultyStorage, PowerFailure
 
 IDEMPOTENT = 1
 TRANSACTIONAL_IDS = (2, 3)

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from orderwire.base.znodes import Create, Get, Multi, MultiFailure, ZkFailure, Znode
 from orderwire.broker.coordination.layout import PartitionPaths, SyncMark
 from orderwire.broker.coordination.partition import (
     Seen,
@@ -22,9 +23,8 @@ from orderwire.broker.coordination.partition import (
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import ChangeIsr, Elect, Replace, Resign, SetSync
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.kernel.znodes import Create, Get, Multi, MultiFailure, ZkFailure, Znode
-from orderwire.research.sim.replication.zookeeper import PartitionZnodes
-from orderwire.research.sim.replication.zookeeper_tree import ZookeeperTree
+from orderwire_lab.sim.replication.zookeeper import PartitionZnodes
+from orderwire_lab.sim.replication.zookeeper_tree import ZookeeperTree
 
 BROKERS = (BrokerId(1), BrokerId(2), BrokerId(3))
 PATHS = PartitionPaths("t", 0)

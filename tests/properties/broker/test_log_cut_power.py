@@ -6,8 +6,8 @@ import pytest
 from broker_harness.logs import NOW_MS, batch, everything, open_log
 
 from orderwire.broker.log import PartitionLog
-from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.wire.batch import place, read_header
+from orderwire_lab.sim.faulty_storage import FaultyStorage, PowerFailure
 
 
 class Model:

@@ -8,8 +8,8 @@ import pytest
 from broker_harness.logs import NOW_MS, batch, everything, open_log, random_batch
 
 from orderwire.broker.log import DiskStorage, LogDamaged, MemoryStorage, PartitionLog, StorageError
-from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.memory import MemoryFile
+from orderwire_lab.sim.faulty_storage import FaultyStorage, PowerFailure
 
 ACTIVE = "00000000000000000000.log"
 

@@ -12,14 +12,14 @@ from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import aimed_run, random_run, run_and_check
 from sweeps import scaled, swept
 
+from orderwire.audit.replicated.invariants import Acknowledged, CommitEvent, LogStart
 from orderwire.broker.replication.settings import Mode
-from orderwire.research.sim.replication.moments import KINDS
-from orderwire.research.sim.replication.run import (
+from orderwire_lab.sim.replication.moments import KINDS
+from orderwire_lab.sim.replication.run import (
     ReplicationFaults,
     ReplicationRun,
     ReplicationRunSettings,
 )
-from orderwire.verify.replicated.invariants import Acknowledged, CommitEvent, LogStart
 
 RUNS = scaled(3, sweep=100)
 

@@ -4,12 +4,12 @@ import pytest
 from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import run_and_check
 
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.broker.replication.active.member import ActiveMember
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.broker.settings import Flush
-from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.research.sim.replication.run import (
+from orderwire_lab.sim.replication.clients import ProducerSettings, WorldSettings
+from orderwire_lab.sim.replication.run import (
     ReplicationFaults,
     ReplicationRunSettings,
     run_replication,

@@ -5,10 +5,10 @@ from broker_harness.replication_lanes import lane_replica
 from broker_harness.replication_shapes import random_run, run_and_check
 from sweeps import swept
 
+from orderwire.base import NS_PER_MS
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
-from orderwire.kernel import NS_PER_MS
-from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.research.sim.replication.run import ReplicationFaults, ReplicationRunSettings
+from orderwire_lab.sim.replication.clients import ProducerSettings, WorldSettings
+from orderwire_lab.sim.replication.run import ReplicationFaults, ReplicationRunSettings
 
 LANES = Mode.ACTIVE_ACTIVE_LANES
 

@@ -11,10 +11,7 @@ from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import random_run, run_and_check
 from sweeps import scaled
 
-from orderwire.broker.flush import Flush
-from orderwire.broker.replication.settings import Mode
-from orderwire.research.sim.replication.run import ReplicationFaults, ReplicationRunSettings
-from orderwire.verify.replicated.invariants import (
+from orderwire.audit.replicated.invariants import (
     Batch,
     CommitEvent,
     DeliveryEvent,
@@ -25,6 +22,9 @@ from orderwire.verify.replicated.invariants import (
     WentBack,
     judge,
 )
+from orderwire.broker.flush import Flush
+from orderwire.broker.replication.settings import Mode
+from orderwire_lab.sim.replication.run import ReplicationFaults, ReplicationRunSettings
 
 RUNS = scaled(5, sweep=550)
 

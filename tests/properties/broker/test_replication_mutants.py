@@ -20,7 +20,7 @@ from mutants.replication_standby_mutants import STANDBY_MUTANTS, standby_mutant_
 from mutants.replication_standby_mutants import caught as standby_caught
 
 from orderwire.broker.replication.settings import Mode
-from orderwire.research.sim.replication.run import run_replication
+from orderwire_lab.sim.replication.run import run_replication
 
 
 @pytest.mark.paper("S004:5.3")

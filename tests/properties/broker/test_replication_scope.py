@@ -12,15 +12,15 @@ import pytest
 from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import random_run
 
+from orderwire.audit.replicated.invariants import LogStart
+from orderwire.base import NS_PER_MS
 from orderwire.broker.replication.settings import Mode
-from orderwire.kernel import NS_PER_MS
-from orderwire.research.sim.replication.cluster import pair_of
-from orderwire.research.sim.replication.run import (
+from orderwire_lab.sim.replication.cluster import pair_of
+from orderwire_lab.sim.replication.run import (
     ReplicationFaults,
     ReplicationRun,
     ReplicationRunSettings,
 )
-from orderwire.verify.replicated.invariants import LogStart
 
 MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]

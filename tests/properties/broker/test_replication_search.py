@@ -13,15 +13,15 @@ from broker_harness.replication_cores import CORES
 from broker_harness.replication_scopes import searched, sending, writers
 from sweeps import scaled
 
+from orderwire.audit.replicated.invariants import Batch
 from orderwire.broker.replication.settings import Mode
-from orderwire.research.sim.replication.disk import main_log
-from orderwire.research.sim.replication.search import (
+from orderwire_lab.sim.replication.disk import main_log
+from orderwire_lab.sim.replication.search import (
     SEARCH_SETTINGS,
     SearchScope,
     StateSearch,
     replay,
 )
-from orderwire.verify.replicated.invariants import Batch
 
 MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]

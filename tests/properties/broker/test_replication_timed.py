@@ -2,6 +2,8 @@
 
 import pytest
 
+from orderwire.audit.replicated.invariants import Judge
+from orderwire.base import NS_PER_MS, NS_PER_S, stream
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.settings import (
     Coordination,
@@ -9,10 +11,8 @@ from orderwire.broker.replication.settings import (
     Mode,
     ReplicationSettings,
 )
-from orderwire.kernel import NS_PER_MS, NS_PER_S, stream
-from orderwire.research.sim.replication.costs import Costs
-from orderwire.research.sim.replication.timed import TimedPlan, TimedRun
-from orderwire.verify.replicated.invariants import Judge
+from orderwire_lab.sim.replication.costs import Costs
+from orderwire_lab.sim.replication.timed import TimedPlan, TimedRun
 
 SEEDS = 8
 

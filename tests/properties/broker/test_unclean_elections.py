@@ -8,14 +8,14 @@ from broker_harness.replication_cores import CORES
 from broker_harness.replication_shapes import random_run, run_and_check
 from sweeps import scaled
 
+from orderwire.audit.replicated.invariants import Batch, CommitEvent, LossEvent, judge
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.settings import Mode
-from orderwire.research.sim.replication.run import (
+from orderwire_lab.sim.replication.run import (
     ReplicationFaults,
     ReplicationRunSettings,
     run_replication,
 )
-from orderwire.verify.replicated.invariants import Batch, CommitEvent, LossEvent, judge
 
 RUNS = scaled(5, sweep=250)
 

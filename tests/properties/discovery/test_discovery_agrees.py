@@ -9,13 +9,11 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from protocol_harness.random_domains import arbitrary_trace
 
-from orderwire.trace.events import Event, EventKind, RunSettings
-from orderwire.trace.schema import events_from_table, table_from_events
-from orderwire.verify.kernels.discovery_cuts import TOLD_KINDS, cuts_of
-from orderwire.verify.kernels.discovery_facts import Facts, facts_of
-from orderwire.verify.kernels.discovery_ids import judge_ids
-from orderwire.verify.kernels.discovery_measures import BucketCounts, instants_of, lives_at
-from orderwire.verify.kernels.discovery_share import (
+from orderwire.audit.kernels.discovery_cuts import TOLD_KINDS, cuts_of
+from orderwire.audit.kernels.discovery_facts import Facts, facts_of
+from orderwire.audit.kernels.discovery_ids import judge_ids
+from orderwire.audit.kernels.discovery_measures import BucketCounts, instants_of, lives_at
+from orderwire.audit.kernels.discovery_share import (
     GHOSTS,
     OUTDATED,
     RIGHT,
@@ -24,9 +22,11 @@ from orderwire.verify.kernels.discovery_share import (
     pairs_of_share,
     plan_shares,
 )
-from orderwire.verify.kernels.lives import lined_up, lives_of
-from orderwire.verify.kernels.violations import merge
-from orderwire.verify.oracles.discovery import DiscoveryFinding, DiscoveryOracle
+from orderwire.audit.kernels.lives import lined_up, lives_of
+from orderwire.audit.kernels.violations import merge
+from orderwire.trace.events import Event, EventKind, RunSettings
+from orderwire.trace.schema import events_from_table, table_from_events
+from orderwire_lab.oracles.discovery import DiscoveryFinding, DiscoveryOracle
 
 
 def facts_from(table: pa.Table, run: RunSettings) -> Facts:
@@ -139,7 +139,7 @@ def test_random_traces_hold_every_kind_of_fault() -> None:
 
 @given(st.lists(st.integers(0, 2**53 - 1), min_size=1), st.floats(0, 1))
 def test_quantiles_are_the_nearest_rank_to_a_thousandth(values: list[int], ratio: float) -> None:
-    from orderwire.verify.kernels.discovery_measures import counted
+    from orderwire.audit.kernels.discovery_measures import counted
 
     found = BucketCounts.of(counted("x", np.array(values)), "x").quantile(ratio)
     exact = sorted(values)[max(1, int(np.ceil(ratio * len(values)))) - 1]

@@ -6,7 +6,7 @@ sparse, broadcasts go once around or both ways, ranges are divided by rank or as
 
 from sweeps import scaled
 
-from orderwire.research.sim.discovery.churn import BootResult, BootSettings, boot_without_repair
+from orderwire_lab.sim.discovery.churn import BootResult, BootSettings, boot_without_repair
 
 SAMPLE = 150
 

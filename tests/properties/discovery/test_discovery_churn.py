@@ -14,8 +14,8 @@ import pytest
 from protocol_harness.discovery_runs import off
 from sweeps import IS_SWEEP, scaled
 
-from orderwire.discovery.settings import LITERAL
-from orderwire.research.sim.discovery.churn import ChurnResult, ChurnSettings, churn
+from orderwire.messaging.discovery.core.settings import LITERAL
+from orderwire_lab.sim.discovery.churn import ChurnResult, ChurnSettings, churn
 
 SERVER = ChurnSettings()
 GOSSIP = ChurnSettings(gossip_heartbeats=True)

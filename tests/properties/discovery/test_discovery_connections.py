@@ -9,12 +9,12 @@ from functools import partial
 import pytest
 from protocol_harness.discovery_runs import MS, S, exact_within, random_delay
 
-from orderwire.discovery.commands import Ended
-from orderwire.discovery.messages import Update
-from orderwire.discovery.settings import BootstrapSettings
-from orderwire.kernel import stream
-from orderwire.participant.discovery.domain_settings import LIVE_SETTINGS
-from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld
+from orderwire.base import stream
+from orderwire.messaging.discovery.core.commands import Ended
+from orderwire.messaging.discovery.core.messages import Update
+from orderwire.messaging.discovery.core.settings import BootstrapSettings
+from orderwire.messaging.discovery.domain_settings import LIVE_SETTINGS
+from orderwire_lab.sim.discovery.world import SERVER, DiscoveryWorld
 
 TREE = 11
 

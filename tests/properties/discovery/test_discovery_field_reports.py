@@ -23,9 +23,10 @@ from protocol_harness.discovery_runs import (
     start_all,
 )
 
-from orderwire.discovery import entrance
-from orderwire.discovery.commands import Joined, JoinRefused
-from orderwire.discovery.messages import (
+from orderwire.base import RemoteProtocolError
+from orderwire.messaging.discovery.core import entrance
+from orderwire.messaging.discovery.core.commands import Joined, JoinRefused
+from orderwire.messaging.discovery.core.messages import (
     Heartbeat,
     Join,
     JoinAck,
@@ -35,10 +36,9 @@ from orderwire.discovery.messages import (
     Sync,
     nominal_bytes,
 )
-from orderwire.discovery.ring import UP
-from orderwire.discovery.settings import FEW_MESSAGES
-from orderwire.kernel import RemoteProtocolError
-from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld
+from orderwire.messaging.discovery.core.ring import UP
+from orderwire.messaging.discovery.core.settings import FEW_MESSAGES
+from orderwire_lab.sim.discovery.world import SERVER, DiscoveryWorld
 
 LAN = (MS // 5, 2 * MS)
 

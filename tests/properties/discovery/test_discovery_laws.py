@@ -9,12 +9,18 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from protocol_harness.drawn_messages import of_kind, values
 
-from orderwire.discovery.bootstrap import BootstrapServer
-from orderwire.discovery.commands import End, Granted, Start
-from orderwire.discovery.effects import DiscoveryEffects, Post
-from orderwire.discovery.entrance import ExternalIdSource, IdSource, SeedIdSource, ServerIdSource
-from orderwire.discovery.fdp import FdpNode
-from orderwire.discovery.messages import (
+from orderwire.base import Instant, LocalProtocolError, RemoteProtocolError, ms
+from orderwire.messaging.discovery.core.bootstrap import BootstrapServer
+from orderwire.messaging.discovery.core.commands import End, Granted, Start
+from orderwire.messaging.discovery.core.effects import DiscoveryEffects, Post
+from orderwire.messaging.discovery.core.entrance import (
+    ExternalIdSource,
+    IdSource,
+    SeedIdSource,
+    ServerIdSource,
+)
+from orderwire.messaging.discovery.core.fdp import FdpNode
+from orderwire.messaging.discovery.core.messages import (
     Contact,
     Join,
     MapRecord,
@@ -24,7 +30,7 @@ from orderwire.discovery.messages import (
     decode,
     encode,
 )
-from orderwire.discovery.ring import (
+from orderwire.messaging.discovery.core.ring import (
     DOWN,
     UP,
     RangePolicy,
@@ -35,9 +41,8 @@ from orderwire.discovery.ring import (
     targets,
     within,
 )
-from orderwire.discovery.roster import Roster, RosterMerge
-from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings
-from orderwire.kernel import Instant, LocalProtocolError, RemoteProtocolError, ms
+from orderwire.messaging.discovery.core.roster import Roster, RosterMerge
+from orderwire.messaging.discovery.core.settings import BootstrapSettings, DiscoverySettings
 
 # -- merging [FDP/1 R11] ------------------------------------------------------------------------
 

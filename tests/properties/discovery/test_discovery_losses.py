@@ -8,8 +8,8 @@ from random import Random
 
 from protocol_harness.discovery_runs import MS, NO_REPAIR, S, domain, exact_within, random_delay
 
-from orderwire.discovery.settings import Mechanisms
-from orderwire.research.sim.discovery.world import DiscoveryWorld
+from orderwire.messaging.discovery.core.settings import Mechanisms
+from orderwire_lab.sim.discovery.world import DiscoveryWorld
 
 PARTICIPANTS = 6
 END_NS = 3 * S

@@ -16,14 +16,14 @@ from protocol_harness.discovery_runs import (
     start_all,
 )
 
-from orderwire.discovery.messages import Heartbeat, Update
-from orderwire.discovery.settings import (
+from orderwire.messaging.discovery.core.messages import Heartbeat, Update
+from orderwire.messaging.discovery.core.settings import (
     FEW_MESSAGES,
     BootstrapSettings,
     DiscoverySettings,
     Mechanisms,
 )
-from orderwire.research.sim.discovery.world import DiscoveryWorld
+from orderwire_lab.sim.discovery.world import DiscoveryWorld
 
 ALL = Mechanisms()
 LAN = (MS // 5, 2 * MS)

@@ -6,7 +6,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.research.sim.discovery.vectors import check_discovery
+from orderwire_lab.sim.discovery.vectors import check_discovery
 
 FAIL_S = 6.0
 AGES = (0.0, 0.5, 1.234, 5.999, 6.0, 6.001, 7.0, 23.9, 24.0, 24.1, 30.0, 100.0)

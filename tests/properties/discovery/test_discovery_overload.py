@@ -5,11 +5,11 @@ from functools import partial
 import pytest
 from protocol_harness.discovery_runs import MS, S, exact_within, random_delay
 
-from orderwire.discovery.commands import Ended
-from orderwire.discovery.messages import Join, Sync
-from orderwire.discovery.settings import PATIENCE_NS_MAX, BootstrapSettings
-from orderwire.participant.discovery.domain_settings import LIVE_SETTINGS
-from orderwire.research.sim.discovery.world import SERVER, DiscoveryWorld
+from orderwire.messaging.discovery.core.commands import Ended
+from orderwire.messaging.discovery.core.messages import Join, Sync
+from orderwire.messaging.discovery.core.settings import PATIENCE_NS_MAX, BootstrapSettings
+from orderwire.messaging.discovery.domain_settings import LIVE_SETTINGS
+from orderwire_lab.sim.discovery.world import SERVER, DiscoveryWorld
 
 MEMBERS = 32
 NOTICED_NS = LIVE_SETTINGS.fail_ns * 5 // 4

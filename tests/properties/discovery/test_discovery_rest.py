@@ -3,7 +3,7 @@
 import pytest
 from protocol_harness.discovery_runs import MS, S, domain, random_delay
 
-from orderwire.kernel import stream
+from orderwire.base import stream
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -7,7 +7,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.research.sim.discovery.vectors import check_discovery
+from orderwire_lab.sim.discovery.vectors import check_discovery
 
 SIZES = (1, 2, 3, 4, 5, 7, 8, 9, 13, 16, 17, 31, 32, 33, 64, 100, 128)
 Edge = dict[str, int]

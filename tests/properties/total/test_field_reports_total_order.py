@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from orderwire.kernel import (
+from orderwire.base import (
     Broadcast,
     Effects,
     Indicate,
@@ -15,15 +15,23 @@ from orderwire.kernel import (
     members_of,
     ms,
 )
-from orderwire.ordering.pdu import Delivered, Multicast
-from orderwire.ordering.total.pdu import ChangeView, Data, Installed, Member, Nak, Suspected, Turn
-from orderwire.ordering.total.settings import TotalSettings
-from orderwire.research.baselines.total.catalog import ALGORITHMS
-from orderwire.research.baselines.total.csn_pdu import KeepPlace
-from orderwire.research.baselines.total.flushing import Message
-from orderwire.research.baselines.total.skeen_agreement import SkeenAgreement
-from orderwire.research.baselines.total.two_phase import PendingMessage, PhaseDecision, PhaseOffer
-from orderwire.research.sim.total.run import (
+from orderwire.messaging.causal.core.pdu import Delivered, Multicast
+from orderwire.messaging.total.core.pdu import (
+    ChangeView,
+    Data,
+    Installed,
+    Member,
+    Nak,
+    Suspected,
+    Turn,
+)
+from orderwire.messaging.total.core.settings import TotalSettings
+from orderwire_lab.baselines.total.catalog import ALGORITHMS
+from orderwire_lab.baselines.total.csn_pdu import KeepPlace
+from orderwire_lab.baselines.total.flushing import Message
+from orderwire_lab.baselines.total.skeen_agreement import SkeenAgreement
+from orderwire_lab.baselines.total.two_phase import PendingMessage, PhaseDecision, PhaseOffer
+from orderwire_lab.sim.total.run import (
     GENERATORS,
     SLOT_NS,
     Plan,
@@ -31,7 +39,7 @@ from orderwire.research.sim.total.run import (
     TotalOutcome,
     run,
 )
-from orderwire.research.sim.total.serial_channel import ChannelSettings, Outage, SerialChannel
+from orderwire_lab.sim.total.serial_channel import ChannelSettings, Outage, SerialChannel
 
 NAMES = list(ALGORITHMS)
 BOTH = destinations((0, 1))

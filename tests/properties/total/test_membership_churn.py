@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 from sweeps import scaled
 
-from orderwire.research.sim.causal.run import CausalRun, simulate
-from orderwire.research.sim.causal.scenario import Scenario
-from orderwire.research.sim.causal.scenarios import SCENARIOS
-from orderwire.research.sim.causal.swarm import drawn
+from orderwire.audit.verdict import Verdict
 from orderwire.trace.events import Event, EventKind
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.sim.causal.run import CausalRun, simulate
+from orderwire_lab.sim.causal.scenario import Scenario
+from orderwire_lab.sim.causal.scenarios import SCENARIOS
+from orderwire_lab.sim.causal.swarm import drawn
 
 CHURN = SCENARIOS["swarm-churn"]
 RUNS = scaled(500, sweep=10_000)

@@ -6,7 +6,10 @@ from mutants import selective_total_mutants as mutants
 from protocol_harness.wired_st import WiredST
 from sweeps import scaled
 
-from orderwire.kernel import (
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.verdict import Verdict
+from orderwire.base import (
     Destinations,
     Instant,
     LocalProtocolError,
@@ -14,7 +17,7 @@ from orderwire.kernel import (
     RemoteProtocolError,
     ms,
 )
-from orderwire.ordering.total.pdu import (
+from orderwire.messaging.total.core.pdu import (
     ChangeView,
     Data,
     Has,
@@ -23,16 +26,13 @@ from orderwire.ordering.total.pdu import (
     Record,
     RstPak,
 )
-from orderwire.ordering.total.settings import Delivery, TotalSettings
-from orderwire.ordering.total.tachikawa_st import TachikawaST
-from orderwire.research.baselines.total.catalog import ALGORITHMS
-from orderwire.research.baselines.total.st_csn import StCsn
-from orderwire.research.sim.total.run import GENERATORS, HEAVY, LARGE, decimated, leaving, run
-from orderwire.research.sim.total.vectors import ScriptConfig, ScriptStep, TotalScript
+from orderwire.messaging.total.core.settings import Delivery, TotalSettings
+from orderwire.messaging.total.core.tachikawa_st import TachikawaST
 from orderwire.trace import MemorySink
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.baselines.total.catalog import ALGORITHMS
+from orderwire_lab.baselines.total.st_csn import StCsn
+from orderwire_lab.sim.total.run import GENERATORS, HEAVY, LARGE, decimated, leaving, run
+from orderwire_lab.sim.total.vectors import ScriptConfig, ScriptStep, TotalScript
 
 REST_NS = ms(2_000)
 

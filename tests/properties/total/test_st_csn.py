@@ -3,13 +3,13 @@
 import pytest
 from mutants.selective_total_mutants import CountsPutAgain
 
-from orderwire.kernel import Destinations, ProcessId
-from orderwire.ordering.total.settings import Delivery, TotalSettings
-from orderwire.research.baselines.total.catalog import algorithm
-from orderwire.research.baselines.total.st_csn import StCsn
-from orderwire.research.sim.total.costs import Load, measure
-from orderwire.research.sim.total.run import SLOT_NS, Plan, TotalOutcome, run
-from orderwire.research.sim.total.serial_channel import ChannelSettings, Outage
+from orderwire.base import Destinations, ProcessId
+from orderwire.messaging.total.core.settings import Delivery, TotalSettings
+from orderwire_lab.baselines.total.catalog import algorithm
+from orderwire_lab.baselines.total.st_csn import StCsn
+from orderwire_lab.sim.total.costs import Load, measure
+from orderwire_lab.sim.total.run import SLOT_NS, Plan, TotalOutcome, run
+from orderwire_lab.sim.total.serial_channel import ChannelSettings, Outage
 
 ALL = Destinations(0b111)
 

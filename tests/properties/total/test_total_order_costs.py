@@ -7,9 +7,9 @@ of the time at d = n / 2, so that two phases cost 6.5 and not 7; our Totem holds
 
 import pytest
 
-from orderwire.ordering.total.settings import Delivery
-from orderwire.research.baselines.total.catalog import algorithm
-from orderwire.research.sim.total.costs import CostRow, Load, measure, table
+from orderwire.messaging.total.core.settings import Delivery
+from orderwire_lab.baselines.total.catalog import algorithm
+from orderwire_lab.sim.total.costs import CostRow, Load, measure, table
 
 LIGHT = Load(messages=40, gap_slots=200, ack_slots=2)
 BUSY = Load(messages=60, gap_slots=4, ack_slots=10)

@@ -3,9 +3,9 @@
 import pytest
 from sweeps import scaled
 
-from orderwire.kernel import LocalProtocolError
-from orderwire.research.baselines.total.catalog import ALGORITHMS, Promises, algorithm
-from orderwire.research.sim.total.run import GENERATORS, run
+from orderwire.base import LocalProtocolError
+from orderwire_lab.baselines.total.catalog import ALGORITHMS, Promises, algorithm
+from orderwire_lab.sim.total.run import GENERATORS, run
 
 
 @pytest.mark.parametrize("generator", GENERATORS)

@@ -20,7 +20,7 @@ def write(*arguments, write=Writer.write, **options):
     return write(*arguments, **options)
 
 Writer.write = write
-from orderwire.bridges.dds import backlog
+from orderwire.recorder.dds import backlog
 backlog.BACKLOG_BYTES_MAX = 400_000
 """
 """A `sitecustomize` module: all writers are full while the file `full` exists beside it."""

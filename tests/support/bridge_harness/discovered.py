@@ -2,11 +2,11 @@
 
 from itertools import count
 
-from orderwire.bridges.dds.endpoints import DdsEndpoint, Profile
-from orderwire.bridges.dds.graph import NodeGraph
-from orderwire.bridges.dds.graph_edges import TopicRole
-from orderwire.bridges.report import Report
-from orderwire.persistence.node_graph import decode_graph
+from orderwire.recorder.dds.endpoints import DdsEndpoint, Profile
+from orderwire.recorder.dds.graph import NodeGraph
+from orderwire.recorder.dds.graph_edges import TopicRole
+from orderwire.recorder.report import Report
+from orderwire.records.node_graph import decode_graph
 
 BOND = "bond::msg::dds_::Status_"
 LATCHED = {"map", "tf_static", "amcl_pose", "costmap"}

@@ -9,9 +9,9 @@ import os
 import sys
 import threading
 
-from orderwire.bridges.bridge import Bridge
 from orderwire.cli.bridge import supervision
 from orderwire.cli.main import main
+from orderwire.recorder.bridge import Bridge
 
 
 def announce():

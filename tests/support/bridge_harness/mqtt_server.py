@@ -8,11 +8,11 @@ from types import SimpleNamespace
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant
-from orderwire.bridges.adapter import Selection
-from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.mqtt.adapter import MqttAdapter
-from orderwire.bridges.mqtt.connection import MqttServer
-from orderwire.bridges.mqtt.names import pattern_of
+from orderwire.recorder.adapter import Selection
+from orderwire.recorder.inbound import Inbound
+from orderwire.recorder.mqtt.adapter import MqttAdapter
+from orderwire.recorder.mqtt.connection import MqttServer
+from orderwire.recorder.mqtt.names import pattern_of
 
 IGNORE, DISCONNECT = "ignore", "disconnect"
 

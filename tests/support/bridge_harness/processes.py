@@ -12,9 +12,9 @@ from loopback import free_members
 from polling import DEADLINE_S
 from view_cluster import until
 
-from orderwire.aio.child_process import reap
-from orderwire.chaos import namespaces
-from orderwire.chaos.edge import mosquitto
+from orderwire.net.child_process import reap
+from orderwire_lab.chaos import namespaces
+from orderwire_lab.chaos.edge import mosquitto
 
 ROBOT_PYTHON = os.environ.get("ROBOT_PYTHON", sys.executable)
 """The interpreter of the programs that run on a robot. `.ci/arm` sets an emulated one."""

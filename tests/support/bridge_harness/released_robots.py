@@ -13,7 +13,7 @@ from polling import DEADLINE_S
 from view_cluster import until
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, sync
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.server.broker import BrokerProcess
 
 HEADERS = {"h": b"\xff"}
 FLEET_INGEST = ("--topic=fleet/**", "--table-per=topic")

@@ -6,7 +6,7 @@ is killed: https://github.com/confluentinc/librdkafka/issues/5511
 
 import multiprocessing
 
-from orderwire.chaos.run import ChaosRun
+from orderwire_lab.chaos.run import ChaosRun
 
 
 def run_chaos(settings, folder):

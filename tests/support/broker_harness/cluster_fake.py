@@ -10,12 +10,10 @@ from typing import Any
 import msgspec
 from broker_harness.replication_crude import Copy, CrudeReplica, Have
 
-from orderwire.aio.cluster.frames import LinkFrameKind, ReplicationCodec
-from orderwire.aio.cluster.links import BrokerPeer
-from orderwire.aio.cluster.replicas import MESSAGES, open_replica
-from orderwire.aio.net.tls import Credentials
-from orderwire.aio.server.cluster_host import ClusterHost
-from orderwire.aio.server.server import BrokerServer
+from orderwire.base import Instant
+from orderwire.broker.cluster.frames import LinkFrameKind, ReplicationCodec
+from orderwire.broker.cluster.links import BrokerPeer
+from orderwire.broker.cluster.replicas import MESSAGES, open_replica
 from orderwire.broker.log import Storage
 from orderwire.broker.metadata.cluster import BrokerAddress, ClusterMember, Done
 from orderwire.broker.metadata.topic_config import Refusal
@@ -35,9 +33,11 @@ from orderwire.broker.replication.effects import (
 )
 from orderwire.broker.replication.replica import BrokerReplica
 from orderwire.broker.replication.view import BrokerId, Loss, PartitionView, with_loss
+from orderwire.broker.server.cluster_host import ClusterHost
+from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.settings import BrokerSettings
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import Instant
+from orderwire.net.tls import Credentials
 
 CODEC = ReplicationCodec({LinkFrameKind.ACTIVE_STANDBY: Copy | Have})
 

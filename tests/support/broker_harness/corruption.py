@@ -9,8 +9,8 @@ from broker_harness.kafka_raw import RawClient
 from broker_harness.logs import batch
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.server.server import BrokerServer
 from orderwire.broker.partitions import Partition
+from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.wire.records import read_records
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.create_topics import CreatableTopic, CreateTopicsRequest

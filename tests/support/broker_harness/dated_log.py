@@ -7,10 +7,10 @@ from itertools import count
 
 from broker_harness.persistent_topics import produce
 
-from orderwire.persistence.names import kafka_name
-from orderwire.persistence.records import HEADER, RecordHeader, SpreadHeader, encode_header
-from orderwire.persistence.routing import Router
-from orderwire.persistence.status.records import (
+from orderwire.records.names import kafka_name
+from orderwire.records.records import HEADER, RecordHeader, SpreadHeader, encode_header
+from orderwire.records.routing import Router
+from orderwire.records.status.records import (
     Page,
     RunHeartbeat,
     RunIdentity,
@@ -18,7 +18,7 @@ from orderwire.persistence.status.records import (
     encode_status,
     status_key,
 )
-from orderwire.persistence.status.topics import status_topic
+from orderwire.records.status.topics import status_topic
 
 ORIGIN_S = int(time.time()) - 7_200
 _IDS = count(1)

@@ -8,10 +8,10 @@ from broker_harness.monitoring import until
 from loopback import free_members
 from polling import DEADLINE_S
 
-from orderwire.aio.child_process import reap, spawn
-from orderwire.aio.net.addresses import split_address
-from orderwire.aio.zookeeper.server import JARS, TLS_JARS, _jars
-from orderwire.kernel.java import find_java
+from orderwire.base.java import find_java
+from orderwire.net.addresses import split_address
+from orderwire.net.child_process import reap, spawn
+from orderwire.net.zookeeper.server import JARS, TLS_JARS, _jars
 
 SERVERS = (1, 2, 3)
 

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.log import LogConfig, MemoryStorage, PartitionLog, Storage
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.node import Broker, GroupCommit
@@ -20,7 +21,6 @@ from orderwire.kafka.generated.produce import (
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.kernel import NS_PER_MS, Instant
 
 START = Instant(1_700_000_000_000 * NS_PER_MS)
 

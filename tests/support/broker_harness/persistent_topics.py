@@ -10,8 +10,8 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Persistent, SelectiveTotal, Topic
-from orderwire.aio.total.relay import ChannelRelay
-from orderwire.persistence.records import HEADER, Cause, RecordHeader, encode_header
+from orderwire.messaging.total.sockets.relay import ChannelRelay
+from orderwire.records.records import HEADER, Cause, RecordHeader, encode_header
 
 FIFO = Fifo()
 

@@ -8,7 +8,6 @@ from broker_harness.kafka_raw import RawClient
 from confluent_kafka import Producer
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.cluster import ClusterProcess
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.alter_partition_reassignments import (
@@ -25,6 +24,7 @@ from orderwire.kafka.generated.list_partition_reassignments import (
     ListPartitionReassignmentsRequest,
 )
 from orderwire.kafka.generated.metadata import MetadataRequest
+from orderwire.server.cluster import ClusterProcess
 
 
 class Reassigning:

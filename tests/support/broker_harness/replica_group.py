@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 from broker_harness.counting_storage import CountingStorage
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.log import LogAppended, LogConfig, MemoryStorage, Refused
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
@@ -17,8 +18,7 @@ from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.batch import CONTROL, BatchHeader
 from orderwire.broker.wire.records import KafkaRecord, build_batch
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.research.sim.replication.zookeeper import PartitionZnodes
+from orderwire_lab.sim.replication.zookeeper import PartitionZnodes
 
 Make = Callable[
     [BrokerId, MemoryStorage, LogConfig, ReplicationSettings, Instant], ActiveActiveReplica

@@ -8,6 +8,7 @@ import msgspec
 from broker_harness.logs import batch
 from broker_harness.nodes import START, decode
 
+from orderwire.base import Instant
 from orderwire.broker.log import LogAppended, LogConfig, MemoryStorage, PartitionLog, Refused
 from orderwire.broker.metadata.cluster import (
     BrokerAddress,
@@ -40,7 +41,6 @@ from orderwire.kafka.generated.produce import (
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.kernel import Instant
 
 ALL = (BrokerId(0), BrokerId(1), BrokerId(2))
 ID = bytes(range(1, 17))

@@ -1,14 +1,14 @@
 """Factories that make each protocol's replica in a simulated world."""
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.log import LogConfig, PartitionLog
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
 from orderwire.broker.replication.settings import Mode, ReplicationSettings
 from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.research.sim.replication.cluster import MakeReplica
+from orderwire_lab.sim.faulty_storage import FaultyStorage
+from orderwire_lab.sim.replication.cluster import MakeReplica
 
 LOG = LogConfig(segment_bytes=1_000)
 """Small segments, so that every run has several."""

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from orderwire.base import Instant
 from orderwire.broker.log import (
     LogAppended,
     LogConfig,
@@ -32,7 +33,6 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.batch import walk
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import Instant
 
 
 class Copy(msgspec.Struct, frozen=True, array_like=True, tag="copy"):

@@ -2,7 +2,7 @@
 
 from random import Random
 
-from orderwire.verify.replicated.invariants import (
+from orderwire.audit.replicated.invariants import (
     Acknowledged,
     Batch,
     CommitEvent,

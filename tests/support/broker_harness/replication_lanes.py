@@ -6,6 +6,7 @@ from typing import Any
 
 from broker_harness.counting_storage import CountingStorage
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.log import LogAppended, LogConfig, PartitionLog, Refused, Storage
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
@@ -14,8 +15,7 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import NO_PRODUCER, walk
 from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.research.sim.replication.zookeeper import PartitionZnodes
+from orderwire_lab.sim.replication.zookeeper import PartitionZnodes
 
 NOON = Instant(1_700_000_000_000_000_000)
 

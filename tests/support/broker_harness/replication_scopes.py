@@ -6,8 +6,8 @@ from typing import Any
 from broker_harness.replication_cores import CORES
 
 from orderwire.broker.replication.settings import Mode
-from orderwire.research.sim.replication.clients import ProducerSettings
-from orderwire.research.sim.replication.search import (
+from orderwire_lab.sim.replication.clients import ProducerSettings
+from orderwire_lab.sim.replication.search import (
     SEARCH_SETTINGS,
     SearchResult,
     SearchScope,

@@ -5,6 +5,7 @@ from random import Random
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, NS_PER_S, stream
 from orderwire.broker.replication.settings import (
     Coordination,
     Distribution,
@@ -15,11 +16,10 @@ from orderwire.broker.replication.settings import (
 )
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.settings import Flush
-from orderwire.kernel import NS_PER_MS, NS_PER_S, stream
-from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.research.sim.replication.cluster import MakeReplica
-from orderwire.research.sim.replication.moments import KINDS
-from orderwire.research.sim.replication.run import (
+from orderwire_lab.sim.replication.clients import ProducerSettings, WorldSettings
+from orderwire_lab.sim.replication.cluster import MakeReplica
+from orderwire_lab.sim.replication.moments import KINDS
+from orderwire_lab.sim.replication.run import (
     ReplicationFaults,
     ReplicationOutcome,
     ReplicationRunSettings,

@@ -8,9 +8,9 @@ from broker_harness.logs import open_log, placed
 from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.broker.log.file import DiskStorage
 from orderwire.broker.replication.active.seal import Seal, make_seal
+from orderwire.server.broker import BrokerProcess
 
 TOPIC = "sealed"
 VALUES = [b"%06d" % number for number in range(20)]

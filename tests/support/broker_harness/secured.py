@@ -14,12 +14,12 @@ from lake_harness.inline_spark import inline_spark
 from lake_harness.recorders import Recorder
 from polling import DEADLINE_S
 
-from orderwire.aio.child_process import spawn
 from orderwire.cli.main import main
-from orderwire.persistence.ingest_groups import GROUP_PREFIX
-from orderwire.persistence.names import ALIASES_TOPIC, kafka_name
+from orderwire.net.child_process import spawn
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.log.kafka_client import CLIENTS
+from orderwire.records.ingest_groups import GROUP_PREFIX
+from orderwire.records.names import ALIASES_TOPIC, kafka_name
 
 KINDS = ["orderwire", pytest.param("apache", marks=pytest.mark.needs("maven"))]
 

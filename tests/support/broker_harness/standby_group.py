@@ -6,15 +6,15 @@ from typing import Any
 
 from broker_harness.logs import batch, content
 
+from orderwire.base import NS_PER_S, Instant
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import LogAppended, LogConfig, Refused, Storage
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.effects import Advance, Answer, Effects, Fsync, ReportEvent, Tell
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.records import read_records
-from orderwire.kernel import NS_PER_S, Instant
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 NOON = Instant(1_700_000_000_000_000_000)
 

@@ -5,7 +5,7 @@ from contextlib import closing
 
 from polling import DEADLINE_S
 
-from orderwire.aio.net.status_follower import StatusFollower
+from orderwire.records.status.follower import StatusFollower
 
 
 def source_when(brokers, name, condition=lambda source: True, config=None):

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from orderwire.verify.replicated.visibility import (
+from orderwire.audit.replicated.visibility import (
     OffsetFetched,
     OffsetStaged,
     Produced,

@@ -9,11 +9,11 @@ from loopback import free_members
 from polling import DEADLINE_S
 
 from orderwire import Participant, SelectiveTotal
-from orderwire.aio.total.relay import ChannelRelay
-from orderwire.kernel import NS_PER_MS
-from orderwire.participant.persistent.agreed import AgreedOrder
-from orderwire.persistence.names import kafka_name
-from orderwire.persistence.records import (
+from orderwire.base import NS_PER_MS
+from orderwire.messaging.persistent.agreed import AgreedOrder
+from orderwire.messaging.total.sockets.relay import ChannelRelay
+from orderwire.records.names import kafka_name
+from orderwire.records.records import (
     GROUP_HEADER,
     HEADER,
     Cause,

@@ -10,11 +10,16 @@ from itertools import count
 import msgspec
 from cluster_simulator.cluster import PORT
 
+from orderwire.audit.replicated.visibility import (
+    OffsetFetched,
+    OffsetStaged,
+    Produced,
+    Read,
+    TransactionStep,
+    record_name,
+)
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, walk
 from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
-from orderwire.chaos import workloads
-from orderwire.chaos.moves import exchange
-from orderwire.chaos.run import TOPIC
 from orderwire.demo.history import Moved, ProducedMessage
 from orderwire.kafka.apis import APIS
 from orderwire.kafka.error_codes import ErrorCode
@@ -23,14 +28,9 @@ from orderwire.kafka.generated.produce import (
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.verify.replicated.visibility import (
-    OffsetFetched,
-    OffsetStaged,
-    Produced,
-    Read,
-    TransactionStep,
-    record_name,
-)
+from orderwire_lab.chaos import workloads
+from orderwire_lab.chaos.moves import exchange
+from orderwire_lab.chaos.run import TOPIC
 
 _APIS = {api.name: api for api in APIS}
 _TIMEOUT_S = 2

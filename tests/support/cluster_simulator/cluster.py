@@ -13,16 +13,16 @@ from unittest.mock import patch
 from cluster_simulator import zookeeper
 from cluster_simulator.machines import OUTSIDE, PROCESS, Outbox, Process
 
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.server.cluster_member import ClusterJoining, ClusterOptions
-from orderwire.aio.server.server import BrokerServer
-from orderwire.aio.storage.files import BrokerFiles
+from orderwire.base import NS_PER_S
 from orderwire.broker.flush import Flush
-from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.metadata.topics import TopicSettings
+from orderwire.broker.server.cluster_member import ClusterJoining, ClusterOptions
+from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.storage.files import BrokerFiles
 from orderwire.broker.transactions.markers import MarkerWriter
-from orderwire.kernel import NS_PER_S
+from orderwire.net.clock import GroupClock
+from orderwire_lab.sim.faulty_storage import FaultyStorage, PowerFailure
 
 SESSION_S = 1.5
 PORT = 9092
@@ -198,23 +198,25 @@ class Cluster(logging.Handler):
             "secrets.token_bytes": rng.randbytes,
             "orderwire.broker.log.space.DiskSpace.refresh": lambda *_: None,
             "orderwire.broker.transactions.markers.MarkerWriter.send": _send_marker,
-            "orderwire.aio.cluster.link.ReplicationLink.__hash__": lambda link: loop.serial(link),
-            "orderwire.aio.server.connection.ClientConnection.__hash__": lambda one: loop.serial(
+            "orderwire.broker.cluster.link.ReplicationLink.__hash__": lambda link: loop.serial(
+                link
+            ),
+            "orderwire.broker.server.connection.ClientConnection.__hash__": lambda one: loop.serial(
                 one
             ),
-            "orderwire.aio.server.connection.ServerOutbox": Outbox,
-            "orderwire.aio.server.server.DiskWatch.start": lambda _: None,
-            "orderwire.aio.server.server.BrokerFiles": _Files,
-            "orderwire.aio.server.server.GroupClock": lambda: clock,
-            "orderwire.aio.server.server.SystemRandom": lambda *_: rng,
-            "orderwire.aio.zookeeper.client.KazooClient": partial(zookeeper.Kazoo, self.zookeeper),
-            "orderwire.aio.zookeeper.client.Failover": lambda _, ms, _tls: SimpleNamespace(
+            "orderwire.broker.server.connection.ServerOutbox": Outbox,
+            "orderwire.broker.server.server.DiskWatch.start": lambda _: None,
+            "orderwire.broker.server.server.BrokerFiles": _Files,
+            "orderwire.broker.server.server.GroupClock": lambda: clock,
+            "orderwire.broker.server.server.SystemRandom": lambda *_: rng,
+            "orderwire.net.zookeeper.client.KazooClient": partial(zookeeper.Kazoo, self.zookeeper),
+            "orderwire.net.zookeeper.client.Failover": lambda _, ms, _tls: SimpleNamespace(
                 session_ms=ms
             ),
-            "orderwire.aio.zookeeper.client.limit_requests": lambda *_: None,
-            "orderwire.aio.zookeeper.client.use_poll": lambda _: None,
-            "orderwire.aio.zookeeper.client._in_thread": lambda work, *arguments: work(*arguments),
-            "orderwire.aio.zookeeper.client._probe_connection": lambda _: asyncio.sleep(0, ""),
+            "orderwire.net.zookeeper.client.limit_requests": lambda *_: None,
+            "orderwire.net.zookeeper.client.use_poll": lambda _: None,
+            "orderwire.net.zookeeper.client._in_thread": lambda work, *arguments: work(*arguments),
+            "orderwire.net.zookeeper.client._probe_connection": lambda _: asyncio.sleep(0, ""),
         }
         logger = logging.getLogger("orderwire")
         with contextlib.ExitStack() as stack:

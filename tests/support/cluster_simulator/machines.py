@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 from virtual_loop import VirtualLoop
 
-from orderwire.broker.log.faulty import PowerFailure
+from orderwire_lab.sim.faulty_storage import PowerFailure
 
 _RETRANSMIT_S = 0.05
 

@@ -19,17 +19,17 @@ from cluster_simulator.clients import Client, Refused, Workloads
 from cluster_simulator.cluster import SESSION_S, Cluster
 from cluster_simulator.machines import Loop
 
+from orderwire.audit.replicated.audit import judge_partition
+from orderwire.audit.replicated.visibility import ALL_PARTITIONS, StoredEvent, Visibility
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.settings import Mode
-from orderwire.chaos.evidence import stored_records
-from orderwire.chaos.run import TOPIC
-from orderwire.chaos.status import is_healthy, is_quiescent
-from orderwire.chaos.workloads import COMPACTED, CONFIGS, PARTITIONS, TRANSACTIONAL
 from orderwire.demo.evidence import partition_folder, segments
 from orderwire.demo.history import BrokerLife, histories
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.verify.replicated.audit import judge_partition
-from orderwire.verify.replicated.visibility import ALL_PARTITIONS, StoredEvent, Visibility
+from orderwire_lab.chaos.evidence import stored_records
+from orderwire_lab.chaos.run import TOPIC
+from orderwire_lab.chaos.status import is_healthy, is_quiescent
+from orderwire_lab.chaos.workloads import COMPACTED, CONFIGS, PARTITIONS, TRANSACTIONAL
 
 FEATURES = ("compaction", "transactions", "reassignment")
 _FAULTS = (*("crash", "write", "cut", "marker") * 2, "all", "stop", "freeze", "reset", "slow")

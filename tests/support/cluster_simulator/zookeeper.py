@@ -8,9 +8,9 @@ from cluster_simulator.machines import PROCESS
 from kazoo import exceptions
 from kazoo.protocol.states import KazooState
 
-from orderwire.kernel import znodes as commands
-from orderwire.kernel.znodes import MultiFailure, ZkFailure
-from orderwire.research.sim.replication.zookeeper_tree import WatchHint, ZookeeperTree
+from orderwire.base import znodes as commands
+from orderwire.base.znodes import MultiFailure, ZkFailure
+from orderwire_lab.sim.replication.zookeeper_tree import WatchHint, ZookeeperTree
 
 HOST = "zookeeper"
 _ERRORS = {

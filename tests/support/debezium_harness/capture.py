@@ -22,8 +22,8 @@ from maven import resolve_jars
 from polling import DEADLINE_S, Poller
 from registry_harness.server import RegistryServer, _Handler
 
-from orderwire.aio.child_process import log_tail, reap, spawn
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.net.child_process import log_tail, reap, spawn
+from orderwire.server.broker import BrokerProcess
 
 PLUGINS = (
     "io.debezium:debezium-connector-postgres:3.7.1.Final",

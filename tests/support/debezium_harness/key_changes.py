@@ -20,8 +20,8 @@ from debezium_harness.feeds import FEEDS, Record
 from polling import DEADLINE_S
 from registry_harness.server import RegistryServer
 
-from orderwire.aio.child_process import log_tail, reap
-from orderwire.aio.launch.broker import BrokerProcess
+from orderwire.net.child_process import log_tail, reap
+from orderwire.server.broker import BrokerProcess
 
 FIXTURE = Path(__file__).with_name("key_changes.msgpack.xz")
 KEY_FEEDS = {name: FEEDS[name] | {"snapshot.mode": "always"} for name in ("json", "avro", "plain")}

@@ -13,20 +13,20 @@ import msgspec
 from robot_harness.deployment import ROBOT as RECORDED_ROBOT
 
 from fleet_harness.traffic import HOST_DIGITS, ROBOTS, host_id
-from orderwire.aio.monitoring.families import MetricSource
-from orderwire.aio.monitoring.monitor import Monitor
-from orderwire.bridges.adapter import Adapter
-from orderwire.bridges.bridge import Bridge
-from orderwire.bridges.dds.graph import HeaderSchedule
-from orderwire.bridges.dds.origins import participant_origin
 from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.flow import carries_topics
 from orderwire.cli.bridge.running import _settings
 from orderwire.cli.options.joining import joins_group
-from orderwire.persistence.bridged import DDS, VIA
-from orderwire.persistence.durability import Volatile
-from orderwire.persistence.node_graph import GRAPH_HEADER, Graph, decode_graph, encode_graph
-from orderwire.persistence.records import TYPE_HASH_HEADER
+from orderwire.net.monitoring.families import MetricSource
+from orderwire.net.monitoring.monitor import Monitor
+from orderwire.recorder.adapter import Adapter
+from orderwire.recorder.bridge import Bridge
+from orderwire.recorder.dds.graph import HeaderSchedule
+from orderwire.recorder.dds.origins import participant_origin
+from orderwire.records.bridged import DDS, VIA
+from orderwire.records.durability import Volatile
+from orderwire.records.node_graph import GRAPH_HEADER, Graph, decode_graph, encode_graph
+from orderwire.records.records import TYPE_HASH_HEADER
 
 ROUND_S = 1
 """The bridges get their messages at this interval, which saves CPU time."""

@@ -21,21 +21,21 @@ from polling import DEADLINE_S
 from fleet_harness.bridge import renamed_graph, settings_file, via_header
 from fleet_harness.recording import read_login
 from fleet_harness.traffic import HOST_DIGITS, MIRRORED, MODEL, ROBOTS, host_id
-from orderwire.persistence.bridged import DDS, PUBLISHER_DIGITS, VIA
-from orderwire.persistence.enrolled import samples_topic
-from orderwire.persistence.node_graph import GRAPH_HEADER
-from orderwire.persistence.records import HEADER, PREFIX_HEADER, decode_header, encode_header
-from orderwire.persistence.schemas import schemas_topic
-from orderwire.persistence.status.records import (
+from orderwire.records.bridged import DDS, PUBLISHER_DIGITS, VIA
+from orderwire.records.enrolled import samples_topic
+from orderwire.records.node_graph import GRAPH_HEADER
+from orderwire.records.records import HEADER, PREFIX_HEADER, decode_header, encode_header
+from orderwire.records.schema_topic import schemas_topic
+from orderwire.records.status.records import (
     Page,
     StatusRecord,
     decode_status,
     encode_status,
     status_key,
 )
-from orderwire.persistence.status.topics import status_topic
-from orderwire.recorder.spool.batches import INTERVAL_S
-from orderwire.recorder.spool.compression import SMALL_RECORDS
+from orderwire.records.status.topics import status_topic
+from orderwire.spool.batches import INTERVAL_S
+from orderwire.spool.compression import SMALL_RECORDS
 
 _PRODUCER = SMALL_RECORDS | {
     "enable.idempotence": True,

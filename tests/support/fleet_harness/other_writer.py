@@ -7,9 +7,9 @@ from lake_harness import delta_spark
 from maven import delta_jars, s3a_jars
 
 from fleet_harness.checker import open_table, read_table
+from orderwire.base.tabular.locations import locate
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
 from orderwire.pipeline.storage.hadoop import hadoop_path
-from orderwire.tabular.locations import locate
 
 
 def optimize(table):

@@ -22,8 +22,8 @@ from snippets import section, snippets
 
 from fleet_harness.site import Fleet
 from fleet_harness.traffic import BRIDGED, RECORD_MIB, REMOTE, ROBOTS, SCANNING
-from orderwire.aio.net.addresses import split_address
-from orderwire.chaos.wires import Wires
+from orderwire.net.addresses import split_address
+from orderwire_lab.chaos.wires import Wires
 
 BROKERS = {
     "apache": partial(ApacheCluster, jvm=(*SMALL_JVM, "-Xmx1g")),

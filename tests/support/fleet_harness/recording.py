@@ -16,10 +16,10 @@ from robot_harness.deployment import BROKER, ROBOT, Deployment
 from robot_harness.robot import Robot
 
 from orderwire import Schema
-from orderwire.persistence.bridged import publisher_of
-from orderwire.persistence.enrolled import samples_topic
-from orderwire.persistence.names import split_key
-from orderwire.persistence.schemas import LogSchemas
+from orderwire.records.bridged import publisher_of
+from orderwire.records.enrolled import samples_topic
+from orderwire.records.names import split_key
+from orderwire.records.schema_topic import LogSchemas
 
 FILE = Path(__file__).with_name("robot.msgpack.xz")
 RATE = 0.05

@@ -22,7 +22,7 @@ from process_harness.set_ups import (
 
 from fleet_harness.recording import read_login
 from fleet_harness.traffic import ROBOTS, read_journal
-from orderwire.chaos.processes import destroy
+from orderwire_lab.chaos.processes import destroy
 
 
 def _stop(process):

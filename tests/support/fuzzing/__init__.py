@@ -5,7 +5,7 @@
 
 import importlib
 
-from orderwire.kernel import RemoteProtocolError
+from orderwire.base import RemoteProtocolError
 
 TARGETS = (
     "kafka_requests",

@@ -1,13 +1,13 @@
 """Up to four pub/sub datagrams or merged buffers, through the endpoint into a new link."""
 
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.pubsub import frames, segments
-from orderwire.aio.pubsub.endpoint import Endpoint
-from orderwire.aio.pubsub.frames import AckReport, DatagramKind, Range, Way
-from orderwire.aio.pubsub.link import Link
-from orderwire.aio.pubsub.packet import Packet
-from orderwire.aio.pubsub.prediction.receiving import ReceivePredictor
-from orderwire.kernel import RemoteProtocolError
+from orderwire.base import RemoteProtocolError
+from orderwire.messaging.transport import frames, segments
+from orderwire.messaging.transport.endpoint import Endpoint
+from orderwire.messaging.transport.frames import AckReport, DatagramKind, Range, Way
+from orderwire.messaging.transport.link import Link
+from orderwire.messaging.transport.packet import Packet
+from orderwire.messaging.transport.prediction.receiving import ReceivePredictor
+from orderwire.net.clock import GroupClock
 
 WAY = Way(source=1, session=2, target=3, channel=0)
 NOW = 1 << 40

@@ -3,10 +3,22 @@
 import typing
 
 from fuzzing.examples import example
-from orderwire.aio.discovery.frames import VERSION, DiscoveryHello, FrameKind, FrameSplitter, frame
-from orderwire.aio.discovery.zookeeper_entries import ZnodeEntry
-from orderwire.discovery import map_codec, messages, summaries
-from orderwire.discovery.maps import EndpointData, EndpointKind, Map, ParticipantData, difference
+from orderwire.messaging.discovery.core import map_codec, messages, summaries
+from orderwire.messaging.discovery.core.maps import (
+    EndpointData,
+    EndpointKind,
+    Map,
+    ParticipantData,
+    difference,
+)
+from orderwire.messaging.discovery.sockets.frames import (
+    VERSION,
+    DiscoveryHello,
+    FrameKind,
+    FrameSplitter,
+    frame,
+)
+from orderwire.messaging.discovery.sockets.zookeeper_entries import ZnodeEntry
 
 ANA = ParticipantData("guid", "ana")
 ENDPOINTS = [

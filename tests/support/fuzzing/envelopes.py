@@ -2,15 +2,15 @@
 
 import struct
 
-from orderwire.ordering import bursts
-from orderwire.ordering.pdu import Delivered
-from orderwire.participant import envelopes
-from orderwire.participant.bursts.receiving import BurstDelivery
-from orderwire.participant.subscriptions import name_prefix, read_name
-from orderwire.participant.total import payload
-from orderwire.participant.total.durable import reports, splitting
-from orderwire.participant.total.fragments import Defragmenter
-from orderwire.persistence.durability import Persistent
+from orderwire.messaging import envelopes
+from orderwire.messaging.bursts.receiving import BurstDelivery
+from orderwire.messaging.causal.core import bursts
+from orderwire.messaging.causal.core.pdu import Delivered
+from orderwire.messaging.subscriptions import name_prefix, read_name
+from orderwire.messaging.total import payload
+from orderwire.messaging.total.durable import reports, splitting
+from orderwire.messaging.total.fragments import Defragmenter
+from orderwire.records.durability import Persistent
 
 STAMP = 1 << 40
 

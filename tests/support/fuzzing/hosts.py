@@ -6,10 +6,10 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from orderwire.aio.launch.host_change import changed
-from orderwire.aio.launch.host_exchange import decode_record
-from orderwire.aio.launch.host_record import HostRecord, conflict, updated
-from orderwire.kernel import LocalProtocolError
+from orderwire.base import LocalProtocolError
+from orderwire.server.host_change import changed
+from orderwire.server.host_exchange import decode_record
+from orderwire.server.host_record import HostRecord, conflict, updated
 
 PEER = decode_record((Path(__file__).parents[2] / "compat/hosts-1.json").read_bytes())
 MEMBER = replace(PEER, host=PEER.hosts[2], disk=PEER.disks[2][0])

@@ -1,18 +1,18 @@
 """A client's frames, parsed and then applied to the hubs' state and turned into records."""
 
 from orderwire import Persistent
-from orderwire.aio.net.identity import Identity
-from orderwire.ordering.total.pdu import Member
-from orderwire.participant.control import Subscribe
-from orderwire.participant.envelopes import pack_envelopes
-from orderwire.participant.total import payload
-from orderwire.participant.total.durable.reports import StreamInfo
-from orderwire.participant.total.hub import messages
-from orderwire.participant.total.hub.records import RecordEpoch, checked
-from orderwire.participant.total.hub.register import Register
-from orderwire.participant.total.hub.sessions import HubSessions
-from orderwire.participant.total.hub.state import HubState
-from orderwire.persistence.samples import FIXED, TAG, Envelope
+from orderwire.messaging.control import Subscribe
+from orderwire.messaging.envelopes import pack_envelopes
+from orderwire.messaging.total import payload
+from orderwire.messaging.total.core.pdu import Member
+from orderwire.messaging.total.durable.reports import StreamInfo
+from orderwire.messaging.total.hub import messages
+from orderwire.messaging.total.hub.records import RecordEpoch, checked
+from orderwire.messaging.total.hub.register import Register
+from orderwire.messaging.total.hub.sessions import HubSessions
+from orderwire.messaging.total.hub.state import HubState
+from orderwire.net.identity import Identity
+from orderwire.records.samples import FIXED, TAG, Envelope
 
 HUB = Member(0, 1)
 ATTACH = messages.Attach(1, 1, None, 0)

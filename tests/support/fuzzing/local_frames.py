@@ -7,19 +7,19 @@ import struct
 from types import SimpleNamespace
 
 from fuzzing.datagrams import CLOCK, NOW, WAY, Ignoring, Offline
-from orderwire.aio.net.turn import LoopTurn
-from orderwire.aio.pubsub import frames, shared_memory
-from orderwire.aio.pubsub.channel import Channel
-from orderwire.aio.pubsub.host import ChannelHost
-from orderwire.aio.pubsub.link import Link
-from orderwire.aio.pubsub.local_link import DATA, RELEASE, RETIRE, SHARED, SLOT
-from orderwire.aio.pubsub.local_links import LocalLinks
-from orderwire.aio.pubsub.local_socket import HEADER
-from orderwire.kernel import RemoteProtocolError
-from orderwire.ordering import bursts
-from orderwire.ordering.catalog import algorithm
-from orderwire.ordering.pdu import Delivered, Multicast
-from orderwire.ordering.settings import OrderingSettings
+from orderwire.base import RemoteProtocolError
+from orderwire.messaging.causal.core import bursts
+from orderwire.messaging.causal.core.catalog import algorithm
+from orderwire.messaging.causal.core.pdu import Delivered, Multicast
+from orderwire.messaging.causal.core.settings import OrderingSettings
+from orderwire.messaging.transport import frames, shared_memory
+from orderwire.messaging.transport.channel import Channel
+from orderwire.messaging.transport.host import ChannelHost
+from orderwire.messaging.transport.link import Link
+from orderwire.messaging.transport.local_link import DATA, RELEASE, RETIRE, SHARED, SLOT
+from orderwire.messaging.transport.local_links import LocalLinks
+from orderwire.messaging.transport.local_socket import HEADER
+from orderwire.net.turn import LoopTurn
 
 SETTINGS = OrderingSettings(members=2, lifetime_ns=10**9)
 JANG = algorithm("bounded-jang")

@@ -4,11 +4,11 @@ import typing
 from contextlib import suppress
 
 from fuzzing.examples import example
-from orderwire.kernel import Send, ms
-from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.ordering.pdu import Multicast
-from orderwire.ordering.total.pdu import Data, Pdu
-from orderwire.ordering.total.st_codec import PLAIN_MEMBERS_MAX, HeaderLost, TachikawaSTCodec
+from orderwire.base import Send, ms
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.pdu import Multicast
+from orderwire.messaging.total.core.pdu import Data, Pdu
+from orderwire.messaging.total.core.st_codec import PLAIN_MEMBERS_MAX, HeaderLost, TachikawaSTCodec
 
 SETTINGS = OrderingSettings(members=4, lifetime_ns=ms(250), max_cb=3)
 ENTRIES = list(ALGORITHMS.values())

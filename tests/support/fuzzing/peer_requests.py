@@ -1,7 +1,7 @@
 """The requests and responses between brokers, with the claims of a lease request."""
 
 from fuzzing.examples import example
-from orderwire.aio.cluster.frames import (
+from orderwire.broker.cluster.frames import (
     LinkFrameKind,
     PeerRequest,
     PeerResponse,

@@ -10,18 +10,18 @@ from order_harness.prediction import ALGORITHMS, Pair
 
 from fuzzing.datagrams import CLOCK, NOW, SEPARATOR, WAY, Ignoring, Offline
 from fuzzing.local_frames import Loop
-from orderwire.aio.pubsub import frames
-from orderwire.aio.pubsub.channel import Channel
-from orderwire.aio.pubsub.host import ChannelHost
-from orderwire.aio.pubsub.link import Link
-from orderwire.kernel import RemoteProtocolError, ms
-from orderwire.ordering.bursts import BurstBuilder
-from orderwire.ordering.settings import OrderingSettings
-from orderwire.participant.bursts.holes import HoleCheck
-from orderwire.participant.bursts.lone import LoneReceiver
-from orderwire.participant.samples import Counters
-from orderwire.participant.subscriptions import name_prefix
-from orderwire.persistence.samples import encode_headers
+from orderwire.base import RemoteProtocolError, ms
+from orderwire.messaging.bursts.holes import HoleCheck
+from orderwire.messaging.bursts.lone import LoneReceiver
+from orderwire.messaging.causal.core.bursts import BurstBuilder
+from orderwire.messaging.causal.core.settings import OrderingSettings
+from orderwire.messaging.samples import Counters
+from orderwire.messaging.subscriptions import name_prefix
+from orderwire.messaging.transport import frames
+from orderwire.messaging.transport.channel import Channel
+from orderwire.messaging.transport.host import ChannelHost
+from orderwire.messaging.transport.link import Link
+from orderwire.records.samples import encode_headers
 
 SETTINGS = OrderingSettings(members=3, lifetime_ns=10**9, tick_ns=1_000)
 ROUTE = "topic", (Ignoring(),), None

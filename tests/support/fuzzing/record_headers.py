@@ -1,7 +1,7 @@
 """The Kafka record header of a persistent sample."""
 
-from orderwire.kernel import RemoteProtocolError
-from orderwire.persistence.records import Cause, RecordHeader, decode_header, encode_header
+from orderwire.base import RemoteProtocolError
+from orderwire.records.records import Cause, RecordHeader, decode_header, encode_header
 
 
 def seeds():

@@ -2,8 +2,8 @@
 
 from copy import copy
 
-from orderwire.aio.security.records import HEADER, OVERHEAD_BYTES, Opener, Sealer
-from orderwire.kernel import RemoteProtocolError
+from orderwire.base import RemoteProtocolError
+from orderwire.net.security.records import HEADER, OVERHEAD_BYTES, Opener, Sealer
 
 KEY = bytes(36)
 OPENER, SEALER = Opener(KEY), Sealer(KEY)

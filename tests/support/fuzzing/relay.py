@@ -4,10 +4,9 @@ from collections import Counter
 
 import msgspec
 
-from orderwire.aio.net.identity import Identity
-from orderwire.aio.total import frames
-from orderwire.aio.total.pack import decode_pack, encode_pack
-from orderwire.aio.total.pdus import (
+from orderwire.messaging.total.sockets import frames
+from orderwire.messaging.total.sockets.pack import decode_pack, encode_pack
+from orderwire.messaging.total.sockets.pdus import (
     Resequencer,
     common_destinations,
     cut_for,
@@ -17,6 +16,7 @@ from orderwire.aio.total.pdus import (
     read_route,
     with_route,
 )
+from orderwire.net.identity import Identity
 
 
 def seeds():

@@ -9,10 +9,11 @@ from types import SimpleNamespace
 
 import msgspec
 
-from orderwire.aio.discovery.faults import LinkRefusal, Reason
-from orderwire.aio.discovery.frames import FrameKind, FrameSplitter, frame
-from orderwire.aio.discovery.hub import RendezvousHub
-from orderwire.aio.discovery.rendezvous import (
+from orderwire.base import RemoteProtocolError
+from orderwire.messaging.discovery.sockets.faults import LinkRefusal, Reason
+from orderwire.messaging.discovery.sockets.frames import FrameKind, FrameSplitter, frame
+from orderwire.messaging.discovery.sockets.hub import RendezvousHub
+from orderwire.messaging.discovery.sockets.rendezvous import (
     SERVER,
     VERSION,
     Absent,
@@ -24,10 +25,9 @@ from orderwire.aio.discovery.rendezvous import (
     TunnelRequest,
     decode,
 )
-from orderwire.aio.discovery.settings import TransportSettings
-from orderwire.aio.discovery.stream import DiscoveryStream
-from orderwire.aio.net.deployment import DEFAULT_DOMAIN
-from orderwire.kernel import RemoteProtocolError
+from orderwire.messaging.discovery.sockets.settings import TransportSettings
+from orderwire.messaging.discovery.sockets.stream import DiscoveryStream
+from orderwire.net.deployment import DEFAULT_DOMAIN
 
 HUB, ANA, BEN, DIRECT = (f"192.0.2.{host}:7" for host in (9, 0, 1, 8))
 TO_MEMBER = 3

@@ -5,12 +5,12 @@ from contextlib import suppress
 from broker_harness.logs import NOW_MS, batch
 from crc32c import crc32c
 
+from orderwire.base import RemoteProtocolError
 from orderwire.broker.log import LogConfig, LogDamaged, MemoryStorage, PartitionLog
 from orderwire.broker.log.holes import Hole
 from orderwire.broker.repair.opening import open_log
 from orderwire.broker.repair.ranges import usable_batches
 from orderwire.broker.wire.batch import CRC_FROM, walk
-from orderwire.kernel import RemoteProtocolError
 
 CONFIG = LogConfig(segment_bytes=160, index_interval_bytes=64)
 FIX_CHECKSUMS = 0x80

@@ -1,7 +1,7 @@
 """The value of a status record."""
 
-from orderwire.kernel import RemoteProtocolError
-from orderwire.persistence.status.records import (
+from orderwire.base import RemoteProtocolError
+from orderwire.records.status.records import (
     Drop,
     Page,
     RunHeartbeat,

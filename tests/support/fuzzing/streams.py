@@ -4,11 +4,11 @@ import struct
 import typing
 
 from fuzzing.examples import example
-from orderwire.aio.pubsub import version
-from orderwire.aio.pubsub.stream import PeerStream, StreamHello, StreamKind
-from orderwire.aio.security.records import Opener
-from orderwire.participant import control
-from orderwire.participant.matching import Matching
+from orderwire.messaging import control
+from orderwire.messaging.matching import Matching
+from orderwire.messaging.transport import version
+from orderwire.messaging.transport.stream import PeerStream, StreamHello, StreamKind
+from orderwire.net.security.records import Opener
 
 
 class Owner:

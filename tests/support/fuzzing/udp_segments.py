@@ -1,6 +1,6 @@
 """A buffer of merged segments, through the compiled parser into one reassembly."""
 
-from orderwire.aio.pubsub import frames, segments
+from orderwire.messaging.transport import frames, segments
 
 HEADER = frames.data_head(frames.Way(1, 2, 3, 0), 0, 0, 1, frames.LONG | frames.COUNTED)
 

@@ -2,9 +2,9 @@
 
 from random import Random
 
-from orderwire.kernel import ms
-from orderwire.ordering.total.voting import messages
-from orderwire.ordering.total.voting.service import RequestJoin, VotingService, VotingSettings
+from orderwire.base import ms
+from orderwire.messaging.total.core.voting import messages
+from orderwire.messaging.total.core.voting.service import RequestJoin, VotingService, VotingSettings
 
 
 def node(name, *others):

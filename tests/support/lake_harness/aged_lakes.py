@@ -20,13 +20,13 @@ from polling import DEADLINE_S
 
 from lake_harness.aged_logs import DAY_S, History
 from lake_harness.inline_spark import inline_spark
-from orderwire.persistence.records import RecordHeader, encode_header
-from orderwire.persistence.status import records as status
-from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import Lake, Maintenance, TopicSource, ingest_fleet, ingest_table
 from orderwire.pipeline.journal import fleet_layout
 from orderwire.pipeline.journal.records import SharedRecords
 from orderwire.pipeline.storage.delta_log import read_commit
+from orderwire.records.records import RecordHeader, encode_header
+from orderwire.records.status import records as status
+from orderwire.records.status.topics import status_topic
 
 HOUR_S, SECOND_NS = 3_600, 10**9
 KEEP_DAYS = 365

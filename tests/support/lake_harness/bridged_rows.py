@@ -6,8 +6,8 @@ import numpy as np
 import pyarrow as pa
 from lake_filters import append
 
-from orderwire.persistence.node_graph import Graph, GraphNode, NodeInput, encode_graph
 from orderwire.pipeline.decoding.kinds import METADATA
+from orderwire.records.node_graph import Graph, GraphNode, NodeInput, encode_graph
 
 START_NS = 1_780_000_000 * 10**9
 PERIOD_NS = 10**7

@@ -10,7 +10,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from process_harness.jvms import extra_class_path
 
-from orderwire.tabular.locations import put
+from orderwire.base.tabular.locations import put
 
 SESSION_SETTINGS = {
     "spark.sql.catalog.spark_catalog": "org.apache.spark.sql.delta.catalog.DeltaCatalog",

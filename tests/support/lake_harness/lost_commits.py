@@ -3,10 +3,10 @@
 import json
 
 from lake_harness.recorders import totals
+from orderwire.base.tabular.locations import put
 from orderwire.pipeline import Lake, find_gaps
 from orderwire.pipeline.journal.records import batch_in
 from orderwire.pipeline.storage.delta_log import log_file
-from orderwire.tabular.locations import put
 
 
 def write_both(plant):

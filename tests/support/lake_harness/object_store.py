@@ -10,8 +10,8 @@ from loopback import free_members
 from polling import DEADLINE_S
 from pyarrow.fs import S3FileSystem
 
-from orderwire.aio.child_process import reap, spawn
-from orderwire.tabular.locations import locate, put
+from orderwire.base.tabular.locations import locate, put
+from orderwire.net.child_process import reap, spawn
 
 KEY, SECRET = "test-key", "test-secret"
 BUCKET = "tests"

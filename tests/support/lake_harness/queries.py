@@ -9,7 +9,7 @@ from pyspark.sql import functions as F
 
 from lake_harness.delta_spark import optimize_as_spark
 from lake_harness.foreign_tables import CITIES, Cities
-from orderwire.tabular.locations import locate
+from orderwire.base.tabular.locations import locate
 
 
 def ids(frame, filters):

@@ -7,9 +7,9 @@ from itertools import count
 from confluent_kafka.admin import NewTopic
 from polling import DEADLINE_S
 
-from orderwire.persistence.names import kafka_name
-from orderwire.persistence.records import RecordHeader, SpreadHeader, StreamSpread, encode_header
-from orderwire.persistence.status.records import (
+from orderwire.records.names import kafka_name
+from orderwire.records.records import RecordHeader, SpreadHeader, StreamSpread, encode_header
+from orderwire.records.status.records import (
     Continuity,
     Page,
     RunHeartbeat,
@@ -18,7 +18,7 @@ from orderwire.persistence.status.records import (
     encode_status,
     status_key,
 )
-from orderwire.persistence.status.topics import status_topic
+from orderwire.records.status.topics import status_topic
 
 SECOND = 10**9
 EPOCH = 1_700_000_000 * SECOND

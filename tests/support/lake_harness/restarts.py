@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from orderwire.persistence.status.records import Drop, Page, RunHeartbeat, RunIdentity, StreamStatus
+from orderwire.records.status.records import Drop, Page, RunHeartbeat, RunIdentity, StreamStatus
 
 SECOND = 10**9
 DAY = 86_400 * SECOND

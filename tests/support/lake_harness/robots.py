@@ -9,10 +9,10 @@ from polling import DEADLINE_S
 
 from lake_harness.inline_spark import inline_spark
 from orderwire import Schema
-from orderwire.persistence.enrolled import samples_topic
-from orderwire.persistence.records import SCHEMA_HEADER, TYPE_HASH_HEADER
-from orderwire.persistence.schemas import encode_schema, reference, schemas_topic
 from orderwire.pipeline import Lake, TopicSource, ingest_fleet
+from orderwire.records.enrolled import samples_topic
+from orderwire.records.records import SCHEMA_HEADER, TYPE_HASH_HEADER
+from orderwire.records.schema_topic import encode_schema, reference, schemas_topic
 
 NAME = "acme/msg/State"
 

@@ -11,7 +11,7 @@ import pyspark
 from loopback import free_members
 
 import orderwire
-from orderwire.aio.child_process import kill_group, log_tail, reap, spawn
+from orderwire.net.child_process import kill_group, log_tail, reap, spawn
 
 PLAIN_WORKER = (
     "pyspark",

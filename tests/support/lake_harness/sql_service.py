@@ -9,13 +9,13 @@ from typing import NamedTuple
 import pymysql
 import pytest
 
-from orderwire.aio.waiting import first_of
+from orderwire.net.waiting import first_of
 from orderwire.pipeline import Lake
-from orderwire.sql.engine import SqlEngine
-from orderwire.sql.handshake import SqlAccess
-from orderwire.sql.limits import Limits
-from orderwire.sql.server import SqlServer
-from orderwire.web.logins import Logins
+from orderwire.server.console.logins import Logins
+from orderwire.server.sql.engine import SqlEngine
+from orderwire.server.sql.handshake import SqlAccess
+from orderwire.server.sql.limits import Limits
+from orderwire.server.sql.server import SqlServer
 
 
 class Service(NamedTuple):

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pyarrow as pa
 
 from lake_harness.reference_plant import Row
-from orderwire.kernel.names import topic_name
+from orderwire.base.names import topic_name
 from orderwire.pipeline.decoding import assembly
 from orderwire.pipeline.decoding.formats.sparkplug.births import BirthHistory
 from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows

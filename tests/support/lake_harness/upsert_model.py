@@ -20,14 +20,14 @@ from loopback import free_members
 from polling import DEADLINE_S, Poller
 
 from orderwire import Fifo, Persistent, Topic
-from orderwire.persistence.past import Past
-from orderwire.persistence.records import HEADER, RecordHeader, SpreadHeader, encode_header
-from orderwire.persistence.routing import Router
 from orderwire.pipeline.ingestion.resume import Recovery
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.typed.ingest import ingest_table
 from orderwire.pipeline.maintenance.operations import optimize, vacuum
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.records.past import Past
+from orderwire.records.records import HEADER, RecordHeader, SpreadHeader, encode_header
+from orderwire.records.routing import Router
 from orderwire.sync import Participant
 
 ORDERS = ("plain", "fifo", "causal", "total")

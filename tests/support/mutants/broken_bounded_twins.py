@@ -7,21 +7,21 @@ from collections.abc import Iterable
 
 from mutants.broken_twins import ORDER, Mutant
 
-from orderwire.kernel import Effects, Instant, ProcessId, members_of
-from orderwire.kernel.ids import Destinations
-from orderwire.ordering.causal_node import CausalNode, HeldBack, PduT, Wait
-from orderwire.ordering.pdu import DiscardReason
-from orderwire.ordering.settings import OrderingSettings
-from orderwire.research.baselines.causal.adelstein_singhal import HOPS, AdelsteinSinghal
-from orderwire.research.baselines.causal.prakash_raynal_singhal import PrakashRaynalSinghal
-from orderwire.research.baselines.causal.predecessor_sets import PredecessorSetsPdu, Sending, unite
-from orderwire.research.baselines.causal.rodrigues_deadline import (
+from orderwire.base import Effects, Instant, ProcessId, members_of
+from orderwire.base.ids import Destinations
+from orderwire.messaging.causal.baselines.adelstein_singhal import HOPS, AdelsteinSinghal
+from orderwire.messaging.causal.baselines.prakash_raynal_singhal import PrakashRaynalSinghal
+from orderwire.messaging.causal.baselines.predecessor_sets import PredecessorSetsPdu, Sending, unite
+from orderwire.messaging.causal.baselines.rodrigues_deadline import (
     RodriguesDeadline,
     RodriguesDeadlinePdu,
 )
-from orderwire.research.baselines.causal.tags_codec import EntriesPdu
-from orderwire.research.baselines.causal.yavatkar_mcp import YavatkarMcp
-from orderwire.research.baselines.causal.yoshimoto_maxcb import YoshimotoMaxCbOldest
+from orderwire.messaging.causal.baselines.tags_codec import EntriesPdu
+from orderwire.messaging.causal.baselines.yavatkar_mcp import YavatkarMcp
+from orderwire.messaging.causal.baselines.yoshimoto_maxcb import YoshimotoMaxCbOldest
+from orderwire.messaging.causal.core.causal_node import CausalNode, HeldBack, PduT, Wait
+from orderwire.messaging.causal.core.pdu import DiscardReason
+from orderwire.messaging.causal.core.settings import OrderingSettings
 
 
 class ExactDuplicates(CausalNode[PduT]):

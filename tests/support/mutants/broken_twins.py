@@ -8,17 +8,17 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from orderwire.kernel import Effects, Instant, ProcessId
-from orderwire.ordering.catalog import Algorithm
-from orderwire.ordering.causal_node import CausalPdu
-from orderwire.ordering.jang_delta_codec import Entries, JangDeltaPdu
-from orderwire.ordering.pdu import DiscardReason, Ordering
-from orderwire.ordering.settings import OrderingSettings
-from orderwire.research.baselines.causal.jang_delta_reference import (
+from orderwire.base import Effects, Instant, ProcessId
+from orderwire.messaging.causal.baselines.jang_delta_reference import (
     ControlInformation,
     JangDeltaReference,
 )
-from orderwire.research.sim.causal.schedule import Schedule, ScheduledSend
+from orderwire.messaging.causal.core.catalog import Algorithm
+from orderwire.messaging.causal.core.causal_node import CausalPdu
+from orderwire.messaging.causal.core.jang_delta_codec import Entries, JangDeltaPdu
+from orderwire.messaging.causal.core.pdu import DiscardReason, Ordering
+from orderwire.messaging.causal.core.settings import OrderingSettings
+from orderwire_lab.sim.causal.schedule import Schedule, ScheduledSend
 
 
 class AnyCodec:

@@ -9,12 +9,12 @@ from collections.abc import Mapping
 
 from mutants.broken_twins import AnyCodec
 
-from orderwire.kernel import Effects, Instant, ProcessId, Send
-from orderwire.ordering.catalog import Algorithm
-from orderwire.ordering.jang_delta_codec import JangDeltaPdu
-from orderwire.ordering.pdu import OrderingCommand
-from orderwire.ordering.settings import OrderingSettings
-from orderwire.research.baselines.causal.jang_delta_reference import JangDeltaReference
+from orderwire.base import Effects, Instant, ProcessId, Send
+from orderwire.messaging.causal.baselines.jang_delta_reference import JangDeltaReference
+from orderwire.messaging.causal.core.catalog import Algorithm
+from orderwire.messaging.causal.core.jang_delta_codec import JangDeltaPdu
+from orderwire.messaging.causal.core.pdu import OrderingCommand
+from orderwire.messaging.causal.core.settings import OrderingSettings
 
 
 class LiteralBoundedPdu(JangDeltaPdu, frozen=True, gc=False):

@@ -9,13 +9,13 @@ from unittest.mock import patch
 from order_harness.predicted_group import compare_participants
 from order_harness.prediction import compare_cores
 
-from orderwire.aio.pubsub.prediction.receiving import ReceivePredictor
-from orderwire.aio.pubsub.prediction.sending import SendPredictor
-from orderwire.ordering.prediction.base import Predictor
-from orderwire.ordering.prediction.causal import CausalPredictor
-from orderwire.ordering.prediction.cores import FifoPredictor, UnorderedPredictor
-from orderwire.ordering.prediction.entries import EntryTable
-from orderwire.participant.bursts.lone import LoneReceiver, LoneSender
+from orderwire.messaging.bursts.lone import LoneReceiver, LoneSender
+from orderwire.messaging.causal.core.prediction.base import Predictor
+from orderwire.messaging.causal.core.prediction.causal import CausalPredictor
+from orderwire.messaging.causal.core.prediction.cores import FifoPredictor, UnorderedPredictor
+from orderwire.messaging.causal.core.prediction.entries import EntryTable
+from orderwire.messaging.transport.prediction.receiving import ReceivePredictor
+from orderwire.messaging.transport.prediction.sending import SendPredictor
 
 SEEDS = 12
 CAUSAL, FIFO = partial(compare_cores, "bounded-jang"), partial(compare_cores, "fifo")

@@ -6,14 +6,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from orderwire.kernel import OrderwireError
-from orderwire.research.sim.replication.moments import KINDS
-from orderwire.research.sim.replication.run import (
+from orderwire.audit.replicated.invariants import by_invariant
+from orderwire.base import OrderwireError
+from orderwire_lab.sim.replication.moments import KINDS
+from orderwire_lab.sim.replication.run import (
     ReplicationFaults,
     ReplicationOutcome,
     ReplicationRunSettings,
 )
-from orderwire.verify.replicated.invariants import by_invariant
 
 DRAWS = 40
 """So many lives a rule has: more than one of them has to find out that it is missing."""

@@ -10,6 +10,7 @@ from broker_harness.replication_lanes import lane_replica
 from broker_harness.replication_shapes import aimed_run
 from mutants.replication_catching import DRAWS, Caught, Draws, caught_in
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.replication.effects import Effects
 from orderwire.broker.replication.lanes.leader import LaneLeader
 from orderwire.broker.replication.lanes.member import LaneMember
@@ -19,8 +20,7 @@ from orderwire.broker.replication.lanes.store import LaneStore, LaneSync
 from orderwire.broker.replication.lanes.waiting import WaitingRequest, WaitingRequests
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.research.sim.replication.run import (
+from orderwire_lab.sim.replication.run import (
     ReplicationOutcome,
     ReplicationRunSettings,
     run_replication,

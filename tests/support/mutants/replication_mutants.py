@@ -10,8 +10,8 @@ from broker_harness.replication_cores import LOG
 from broker_harness.replication_shapes import aimed_run
 from mutants.replication_catching import DRAWS, Caught, Draws, caught_in
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.log import LogAppended
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.active.assigned import Assigned
 from orderwire.broker.replication.active.leader import ActiveLeader
 from orderwire.broker.replication.active.member import ActiveMember
@@ -25,9 +25,9 @@ from orderwire.broker.replication.settings import (
     ReplicationSettings,
 )
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.research.sim.replication.cluster import MakeReplica
-from orderwire.research.sim.replication.run import ReplicationRunSettings, run_replication
+from orderwire_lab.sim.faulty_storage import FaultyStorage
+from orderwire_lab.sim.replication.cluster import MakeReplica
+from orderwire_lab.sim.replication.run import ReplicationRunSettings, run_replication
 
 
 class Unfenced(ActiveActiveReplica):

@@ -13,6 +13,7 @@ from broker_harness.replication_cores import active_standby
 from broker_harness.replication_shapes import aimed_run
 from mutants.replication_catching import DRAWS, Caught, Draws, caught_in
 
+from orderwire.base import Instant
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.effects import Effects, Tell
 from orderwire.broker.replication.settings import Mode
@@ -21,8 +22,7 @@ from orderwire.broker.replication.standby.messages import Follow, Here, Records
 from orderwire.broker.replication.standby.replica import ActiveStandby, ToFollower
 from orderwire.broker.replication.standby.term import Term
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import Instant
-from orderwire.research.sim.replication.run import (
+from orderwire_lab.sim.replication.run import (
     ReplicationOutcome,
     ReplicationRunSettings,
     run_replication,

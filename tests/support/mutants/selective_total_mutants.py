@@ -2,12 +2,12 @@
 
 import msgspec
 
-from orderwire.kernel import Broadcast, Effects, Indicate, Instant, ProcessId
-from orderwire.ordering.total.pdu import Data, Record, number_at
-from orderwire.ordering.total.receipt import Place, Receipt
-from orderwire.ordering.total.tachikawa_st import TachikawaST
-from orderwire.research.baselines.total.csn_pdu import PutAgain
-from orderwire.research.baselines.total.st_csn import StCsn
+from orderwire.base import Broadcast, Effects, Indicate, Instant, ProcessId
+from orderwire.messaging.total.core.pdu import Data, Record, number_at
+from orderwire.messaging.total.core.receipt import Place, Receipt
+from orderwire.messaging.total.core.tachikawa_st import TachikawaST
+from orderwire_lab.baselines.total.csn_pdu import PutAgain
+from orderwire_lab.baselines.total.st_csn import StCsn
 
 
 def not_unanimous_in(method: str) -> type[TachikawaST]:

@@ -2,10 +2,10 @@
 
 from msgspec.structs import replace
 
-from orderwire.ordering.total.tachikawa_st import TachikawaST
-from orderwire.ordering.total.voting.messages import NO_BALLOT, Accept, Node, Promise
-from orderwire.ordering.total.voting.paxos import PaxosRegister
-from orderwire.ordering.total.voting.service import Memory, VotingService
+from orderwire.messaging.total.core.tachikawa_st import TachikawaST
+from orderwire.messaging.total.core.voting.messages import NO_BALLOT, Accept, Node, Promise
+from orderwire.messaging.total.core.voting.paxos import PaxosRegister
+from orderwire.messaging.total.core.voting.service import Memory, VotingService
 
 
 class KeepsItsVote(PaxosRegister):

@@ -17,8 +17,8 @@ import pymysql
 from pymysql.constants import FIELD_TYPE
 from pymysql.converters import encoders
 
-from orderwire.sql import jobs
-from orderwire.sql.errors import Code
+from orderwire.server.sql import jobs
+from orderwire.server.sql.errors import Code
 
 NOW = datetime(2026, 10, 26, 23, 15, 30, 654_321, UTC)
 """The time on both servers."""

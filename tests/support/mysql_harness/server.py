@@ -22,7 +22,7 @@ import pymysql
 from deltalake import DeltaTable
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.child_process import reap, spawn
+from orderwire.net.child_process import reap, spawn
 
 ZONES = ("UTC", "Europe/Berlin", "America/New_York", "Asia/Kolkata", "Australia/Lord_Howe")
 _WEEKS_S = range(-365 * 86_400, 133 * 365 * 86_400, 7 * 86_400)

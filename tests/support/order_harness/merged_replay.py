@@ -10,10 +10,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.entries import Entry, MergeLimits, ReadState
-from orderwire.persistence.merge import Merge
-from orderwire.persistence.records import Cause, StreamSpread
-from orderwire.verify.kernels.columns import I64, integers, whole
+from orderwire.audit.kernels.columns import I64, integers, whole
+from orderwire.records.entries import Entry, MergeLimits, ReadState
+from orderwire.records.merge import Merge
+from orderwire.records.records import Cause, StreamSpread
 
 RECORD_KEY = ("offset", "partition", "topic", "stream", "sequence")
 """Identifies a record, also after its topic was recreated. A plain record's stream is 0."""

@@ -12,9 +12,9 @@ from virtual_loop import VirtualLoop
 
 import orderwire as ow
 from order_harness.prediction import state_of
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.pubsub.binding import EndpointSettings
-from orderwire.persistence.samples import FIXED, TAG
+from orderwire.messaging.transport.binding import EndpointSettings
+from orderwire.net.clock import GroupClock
+from orderwire.records.samples import FIXED, TAG
 from orderwire.trace.sinks import MemorySink
 
 ORDERS = {

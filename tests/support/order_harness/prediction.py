@@ -3,11 +3,11 @@
 import contextlib
 from random import Random
 
-from orderwire.kernel import Indicate, RemoteProtocolError, Send, ms
-from orderwire.ordering.catalog import algorithm
-from orderwire.ordering.pdu import Delivered, Lost, Multicast, Restarted, Sent
-from orderwire.ordering.prediction.cores import predictor_for
-from orderwire.ordering.settings import OrderingSettings
+from orderwire.base import Indicate, RemoteProtocolError, Send, ms
+from orderwire.messaging.causal.core.catalog import algorithm
+from orderwire.messaging.causal.core.pdu import Delivered, Lost, Multicast, Restarted, Sent
+from orderwire.messaging.causal.core.prediction.cores import predictor_for
+from orderwire.messaging.causal.core.settings import OrderingSettings
 
 ALGORITHMS = ("bounded-jang", "fifo", "unordered")
 

@@ -6,12 +6,12 @@ from collections import deque
 from msgspec.structs import replace
 
 from orderwire import Persistent
-from orderwire.persistence.names import shared_name
-from orderwire.persistence.past import REPEATED, Past
-from orderwire.persistence.records import decode_header
-from orderwire.persistence.samples import Envelope, Kept
-from orderwire.recorder.series import Interleaver
-from orderwire.recorder.stream import Buffer, Stream
+from orderwire.records.names import shared_name
+from orderwire.records.past import REPEATED, Past
+from orderwire.records.records import decode_header
+from orderwire.records.samples import Envelope, Kept
+from orderwire.spool.series import Interleaver
+from orderwire.spool.stream import Buffer, Stream
 
 PATTERNS = ["r/**"] * 6 + ["r/map/**"]
 STEPS = 60

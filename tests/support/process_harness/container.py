@@ -18,7 +18,7 @@ from bridge_harness.processes import program
 from polling import DEADLINE_S, Poller
 from snippets import ROOT
 
-from orderwire.kernel.java import find_java
+from orderwire.base.java import find_java
 
 BOOT = """
 mount -t tmpfs none "$0"

@@ -7,10 +7,10 @@ from contextlib import AsyncExitStack, ExitStack
 from polling import DEADLINE_S, NEVER_S
 
 from orderwire import Credentials
-from orderwire.aio.launch import host_exchange
-from orderwire.aio.launch.host_exchange import EXCHANGE_OFFSET, HostExchange
-from orderwire.aio.launch.host_record import read_host_record
-from orderwire.aio.security.authority import Authority
+from orderwire.net.security.authority import Authority
+from orderwire.server import host_exchange
+from orderwire.server.host_exchange import EXCHANGE_OFFSET, HostExchange
+from orderwire.server.host_record import read_host_record
 
 
 async def close(server):

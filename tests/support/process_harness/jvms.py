@@ -83,8 +83,8 @@ def _archive_spark(scratch: Path) -> None:
 
 
 def _archive_zookeeper(scratch: Path) -> None:
-    from orderwire.aio.zookeeper.server import managed_zookeeper
-    from orderwire.kernel.java import find_java
+    from orderwire.base.java import find_java
+    from orderwire.net.zookeeper.server import managed_zookeeper
 
     archive, script = scratch / "zookeeper.jsa", scratch / "java"
     with (

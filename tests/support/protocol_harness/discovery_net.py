@@ -8,11 +8,17 @@ from typing import Any
 from polling import Poller
 from virtual_loop import VirtualLoop
 
-from orderwire.aio.discovery.frames import VERSION, DiscoveryHello, FrameKind, FrameSplitter, frame
-from orderwire.aio.discovery.settings import TransportSettings
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.net.addresses import split_address
-from orderwire.aio.net.tls import Credentials
+from orderwire.messaging.discovery.sockets.frames import (
+    VERSION,
+    DiscoveryHello,
+    FrameKind,
+    FrameSplitter,
+    frame,
+)
+from orderwire.messaging.discovery.sockets.settings import TransportSettings
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
+from orderwire.net.addresses import split_address
+from orderwire.net.tls import Credentials
 
 DOMAIN = "test"
 

@@ -5,10 +5,14 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any
 
-from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings, Mechanisms
-from orderwire.kernel import NS_PER_MS, NS_PER_S, stream
-from orderwire.research.sim.discovery.script import message_name
-from orderwire.research.sim.discovery.world import SERVER, DiscoveryFaults, DiscoveryWorld
+from orderwire.base import NS_PER_MS, NS_PER_S, stream
+from orderwire.messaging.discovery.core.settings import (
+    BootstrapSettings,
+    DiscoverySettings,
+    Mechanisms,
+)
+from orderwire_lab.sim.discovery.script import message_name
+from orderwire_lab.sim.discovery.world import SERVER, DiscoveryFaults, DiscoveryWorld
 
 Delay = Callable[[str, str], int]
 MS, S = NS_PER_MS, NS_PER_S

@@ -3,19 +3,19 @@
 from random import Random
 from typing import Any
 
-from orderwire.discovery.commands import Change, End
-from orderwire.discovery.domains import GATEWAY_PROPERTY, merged
-from orderwire.discovery.effects import Address
-from orderwire.discovery.entrance import SeedIdSource
-from orderwire.discovery.fdp import FdpNode
-from orderwire.discovery.gateway import Gateway, PostOn
-from orderwire.discovery.map_codec import CompactMaps, decode, decode_map, encode_map
-from orderwire.discovery.maps import EndpointData, Map, ParticipantData
-from orderwire.discovery.messages import Message
-from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings
-from orderwire.discovery.summaries import CompactSummaries
-from orderwire.kernel import Instant, ms, stream
-from orderwire.research.sim.discovery.world import DiscoveryFaults, DiscoveryProcess, DiscoveryWorld
+from orderwire.base import Instant, ms, stream
+from orderwire.messaging.discovery.core.commands import Change, End
+from orderwire.messaging.discovery.core.domains import GATEWAY_PROPERTY, merged
+from orderwire.messaging.discovery.core.effects import Address
+from orderwire.messaging.discovery.core.entrance import SeedIdSource
+from orderwire.messaging.discovery.core.fdp import FdpNode
+from orderwire.messaging.discovery.core.gateway import Gateway, PostOn
+from orderwire.messaging.discovery.core.map_codec import CompactMaps, decode, decode_map, encode_map
+from orderwire.messaging.discovery.core.maps import EndpointData, Map, ParticipantData
+from orderwire.messaging.discovery.core.messages import Message
+from orderwire.messaging.discovery.core.settings import BootstrapSettings, DiscoverySettings
+from orderwire.messaging.discovery.core.summaries import CompactSummaries
+from orderwire_lab.sim.discovery.world import DiscoveryFaults, DiscoveryProcess, DiscoveryWorld
 
 Foreign = dict[tuple[str, str], list[EndpointData]]
 """Domain and guid → endpoints."""

@@ -5,7 +5,7 @@ from random import Random
 
 import msgspec
 
-from orderwire.kernel import members_of
+from orderwire.base import members_of
 from orderwire.trace.events import Event, EventKind, RunSettings
 
 RUN = "group"

@@ -2,7 +2,7 @@
 
 from hypothesis import strategies as st
 
-from orderwire.discovery.maps import (
+from orderwire.messaging.discovery.core.maps import (
     EndpointData,
     EndpointKind,
     ForeignData,

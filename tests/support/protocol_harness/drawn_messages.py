@@ -6,8 +6,8 @@ import msgspec
 from hypothesis import strategies as st
 from msgspec import inspect
 
-from orderwire.discovery import messages
-from orderwire.discovery.messages import COUNT_MAX, Message
+from orderwire.messaging.discovery.core import messages
+from orderwire.messaging.discovery.core.messages import COUNT_MAX, Message
 
 ID_MAX = (1 << 64) - 1
 KINDS: tuple[type[msgspec.Struct], ...] = tuple(

@@ -2,7 +2,7 @@
 
 from random import Random
 
-from orderwire.research.sim.causal.schedule import Schedule, ScheduledSend
+from orderwire_lab.sim.causal.schedule import Schedule, ScheduledSend
 
 LATENCIES = ("tiny", "short", "reordering", "bimodal", "around")
 """Latency modes. "around" includes the lifetime, one tick less and one tick more."""

@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 from polling import Poller
 
-from orderwire.aio.net.impairment import Fates, Impairment
-from orderwire.aio.pubsub.channel import Channel
-from orderwire.aio.pubsub.endpoint import Endpoint, EndpointSettings
-from orderwire.kernel import Instant, ProcessId
+from orderwire.base import Instant, ProcessId
+from orderwire.messaging.transport.channel import Channel
+from orderwire.messaging.transport.endpoint import Endpoint, EndpointSettings
+from orderwire.net.impairment import Fates, Impairment
 
 ResultT = TypeVar("ResultT")
 

@@ -2,18 +2,18 @@
 
 from typing import Any
 
-from orderwire.ordering.catalog import Algorithm
-from orderwire.research.sim.causal.schedule import ReplayedSchedule, Schedule, replay
+from orderwire.audit.verdict import Check, Verdict
+from orderwire.messaging.causal.core.catalog import Algorithm
 from orderwire.trace.events import EventKind
-from orderwire.verify.oracles.causal import check_causal_order, check_delta_causal_order
-from orderwire.verify.oracles.delta import (
+from orderwire_lab.oracles.causal import check_causal_order, check_delta_causal_order
+from orderwire_lab.oracles.delta import (
     check_liveness,
     check_no_duplicates,
     check_no_needless_waiting,
 )
-from orderwire.verify.oracles.fifo import check_fifo_order
-from orderwire.verify.oracles.history import History, rebuild
-from orderwire.verify.verdict import Check, Verdict
+from orderwire_lab.oracles.fifo import check_fifo_order
+from orderwire_lab.oracles.history import History, rebuild
+from orderwire_lab.sim.causal.schedule import ReplayedSchedule, Schedule, replay
 
 
 def run_checks(schedule: Schedule, replayed: ReplayedSchedule) -> dict[str, Check]:

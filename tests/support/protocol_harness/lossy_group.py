@@ -16,7 +16,7 @@ from polling import DEADLINE_S
 from virtual_loop import VirtualLoop
 
 from orderwire import Counters, Impairment, Order, Participant, Sample, Topic, Trace
-from orderwire.aio.net.clock import GroupClock
+from orderwire.net.clock import GroupClock
 from orderwire.trace import MemorySink
 
 NAMES = ("ana", "ben", "carl", "dora")

@@ -11,8 +11,8 @@ from collections.abc import Hashable, Iterator
 from functools import cache
 from typing import Any, NamedTuple, cast
 
-from orderwire.kernel import members_of
-from orderwire.ordering.total.voting.messages import (
+from orderwire.base import members_of
+from orderwire.messaging.total.core.voting.messages import (
     Accepted,
     Decided,
     Decision,
@@ -22,8 +22,8 @@ from orderwire.ordering.total.voting.messages import (
     Promise,
     VotedView,
 )
-from orderwire.ordering.total.voting.paxos import PaxosRegister, Votes
-from orderwire.research.sim.engine.explore import Explored, explore
+from orderwire.messaging.total.core.voting.paxos import PaxosRegister, Votes
+from orderwire_lab.sim.engine.explore import Explored, explore
 
 VOTERS = "abc"
 DISAGREEMENT = "two decisions for one version"

@@ -1,9 +1,9 @@
 """The listener between brokers, without a broker behind it."""
 
-from orderwire.aio.cluster.frames import ReplicationCodec
-from orderwire.aio.cluster.links import ClusterLinks
-from orderwire.aio.net.tls import Credentials
+from orderwire.broker.cluster.frames import ReplicationCodec
+from orderwire.broker.cluster.links import ClusterLinks
 from orderwire.broker.replication.view import BrokerId
+from orderwire.net.tls import Credentials
 
 
 async def quiet_links(tls: Credentials | None = None) -> ClusterLinks:

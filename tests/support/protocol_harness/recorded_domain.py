@@ -4,21 +4,25 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from orderwire.discovery.effects import Address
-from orderwire.discovery.fdp import FdpNode
-from orderwire.discovery.messages import Message, encode
-from orderwire.discovery.settings import LITERAL, BootstrapSettings, DiscoverySettings
-from orderwire.kernel import NS_PER_MS, NS_PER_S, stream
-from orderwire.participant.discovery.trace import DiscoveryRecorder
-from orderwire.research.sim.discovery.world import (
+from orderwire.base import NS_PER_MS, NS_PER_S, stream
+from orderwire.messaging.discovery.core.effects import Address
+from orderwire.messaging.discovery.core.fdp import FdpNode
+from orderwire.messaging.discovery.core.messages import Message, encode
+from orderwire.messaging.discovery.core.settings import (
+    LITERAL,
+    BootstrapSettings,
+    DiscoverySettings,
+)
+from orderwire.messaging.discovery.trace import DiscoveryRecorder
+from orderwire.trace.discovery_events import DiscoveryTimeline
+from orderwire.trace.events import NO_ORDER, DiscoveryRun, Event, RunSettings
+from orderwire_lab.sim.discovery.world import (
     SERVER,
     DiscoveryFaults,
     DiscoveryProcess,
     DiscoveryWorld,
     SimDiscoveryCore,
 )
-from orderwire.trace.discovery_events import DiscoveryTimeline
-from orderwire.trace.events import NO_ORDER, DiscoveryRun, Event, RunSettings
 
 PARTICIPANTS_MAX = 64
 

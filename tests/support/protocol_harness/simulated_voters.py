@@ -19,13 +19,13 @@ from functools import partial
 from itertools import pairwise, permutations, product
 from typing import Any
 
-from orderwire.kernel import Effects, Indicate, ProcessId, Send, destinations, ms, stream, us
-from orderwire.ordering.pdu import Delivered, Multicast
-from orderwire.ordering.total.pdu import Installed, Member, Pdu, Turn
-from orderwire.ordering.total.settings import Delivery, TotalSettings
-from orderwire.ordering.total.tachikawa_st import TachikawaST
-from orderwire.ordering.total.view_rules import RelayAt
-from orderwire.ordering.total.voting.messages import (
+from orderwire.base import Effects, Indicate, ProcessId, Send, destinations, ms, stream, us
+from orderwire.messaging.causal.core.pdu import Delivered, Multicast
+from orderwire.messaging.total.core.pdu import Installed, Member, Pdu, Turn
+from orderwire.messaging.total.core.settings import Delivery, TotalSettings
+from orderwire.messaging.total.core.tachikawa_st import TachikawaST
+from orderwire.messaging.total.core.view_rules import RelayAt
+from orderwire.messaging.total.core.voting.messages import (
     Decision,
     Slot,
     VotedView,
@@ -33,7 +33,7 @@ from orderwire.ordering.total.voting.messages import (
     decode,
     encode,
 )
-from orderwire.ordering.total.voting.service import (
+from orderwire.messaging.total.core.voting.service import (
     TICK_NS,
     Command,
     Disconnected,
@@ -47,9 +47,9 @@ from orderwire.ordering.total.voting.service import (
     VotingService,
     VotingSettings,
 )
-from orderwire.research.sim.engine.world import ARRIVAL, World
-from orderwire.research.sim.total.judge import skipped
-from orderwire.verify.oracles.selective_total import Logs
+from orderwire_lab.oracles.selective_total import Logs
+from orderwire_lab.sim.engine.world import ARRIVAL, World
+from orderwire_lab.sim.total.judge import skipped
 
 SESSION_NS = ms(1_200)
 WRITE_NS = ms(300)

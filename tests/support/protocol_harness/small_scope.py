@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from itertools import product
 
-from orderwire.research.sim.causal.schedule import Schedule, ScheduledSend
+from orderwire_lab.sim.causal.schedule import Schedule, ScheduledSend
 
 SMALL_SCOPE_SCHEDULES = 30_375
 WIDE_SCOPE_SCHEDULES = 124_416

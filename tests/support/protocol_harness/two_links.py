@@ -8,11 +8,11 @@ import itertools
 import struct
 from collections.abc import Callable, Sequence
 
-from orderwire.aio.pubsub import frames, segments
-from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, DatagramKind, Range
-from orderwire.aio.pubsub.link import Lane, Link
-from orderwire.aio.pubsub.outbound import Packet
-from orderwire.kernel import Instant, ProcessId, RemoteProtocolError, ms
+from orderwire.base import Instant, ProcessId, RemoteProtocolError, ms
+from orderwire.messaging.transport import frames, segments
+from orderwire.messaging.transport.frames import HEAD, HEAD_BYTES, DatagramKind, Range
+from orderwire.messaging.transport.link import Lane, Link
+from orderwire.messaging.transport.outbound import Packet
 
 Fate = Callable[[int, int, bytes], Sequence[int]]
 """Sender, index of the datagram in this run, the datagram → delay of each copy."""

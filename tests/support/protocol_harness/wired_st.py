@@ -2,11 +2,11 @@
 
 from typing import Any, ClassVar
 
-from orderwire.kernel import Broadcast, Effects, Instant, ProcessId
-from orderwire.ordering.pdu import Multicast
-from orderwire.ordering.total.pdu import ChangeView, Pdu
-from orderwire.ordering.total.st_codec import HeaderLost, TachikawaSTCodec
-from orderwire.ordering.total.tachikawa_st import TachikawaST
+from orderwire.base import Broadcast, Effects, Instant, ProcessId
+from orderwire.messaging.causal.core.pdu import Multicast
+from orderwire.messaging.total.core.pdu import ChangeView, Pdu
+from orderwire.messaging.total.core.st_codec import HeaderLost, TachikawaSTCodec
+from orderwire.messaging.total.core.tachikawa_st import TachikawaST
 
 
 class WiredST(TachikawaST):

@@ -7,7 +7,7 @@ import fastavro
 from confluent_kafka.serialization import MessageField, SerializationContext
 
 from orderwire.pipeline.decoding.encodings import proto_files
-from orderwire.schemas.protobuf import message_class
+from orderwire.records.schemas.protobuf import message_class
 
 
 def record(name="Order", **fields):

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from registry_harness.sparkplug import LONG, metric, payload
 
-from orderwire.bridges.mqtt.packets import MqttMessage
+from orderwire.recorder.mqtt.packets import MqttMessage
 
 START_MS = 1_710_000_000_123
 

@@ -13,7 +13,7 @@ from lake_harness.robots import version
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Persistent, Topic, sync
-from orderwire.persistence.schemas import encode_schema, schemas_topic
+from orderwire.records.schema_topic import encode_schema, schemas_topic
 
 ACCOUNT_LAKES = {"raw": (), "typed": ("--table=plant",), "fleet": ("--table-per=topic",)}
 """The lakes of `account`, and the options of their ingests."""

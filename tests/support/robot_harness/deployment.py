@@ -19,7 +19,7 @@ from process_harness.set_ups import (
 )
 from process_harness.systemd_unit import Unit
 
-from orderwire.bridges.recording import START_S
+from orderwire.recorder.recording import START_S
 
 ROBOT = "fleet/r1"
 LOCALHOST = "127.0.0.1"

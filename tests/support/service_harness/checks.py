@@ -6,8 +6,8 @@ import signal
 import msgspec
 from broker_harness.persistent_topics import consume
 
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import open_source
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import open_source
 from service_harness.history import verdict
 from service_harness.member import GROUP, Command, Store
 from service_harness.service import until

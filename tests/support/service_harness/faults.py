@@ -11,7 +11,7 @@ from random import Random
 
 from broker_harness.persistent_topics import produce
 
-from orderwire.chaos.processes import suspended
+from orderwire_lab.chaos.processes import suspended
 from service_harness.logs import PORT
 from service_harness.service import LATE, TILL, VISITOR, now
 

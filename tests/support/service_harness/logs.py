@@ -8,7 +8,7 @@ from apache_kafka import PROPERTIES, java
 from confluent_kafka.admin import AdminClient
 from polling import DEADLINE_S
 
-from orderwire.chaos.processes import cut_power
+from orderwire_lab.chaos.processes import cut_power
 
 PORT = 9092
 WITHOUT_JAVA = ("env", "-u", "JAVA_HOME", "PATH=/nonexistent", sys.executable)

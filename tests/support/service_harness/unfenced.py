@@ -2,9 +2,9 @@
 
 import os
 
-from orderwire.ordering.total.voting.service import VotingService
-from orderwire.participant.total.hub.appender import _Appender
-from orderwire.recorder.upload.brokers import Brokers
+from orderwire.messaging.total.core.voting.service import VotingService
+from orderwire.messaging.total.hub.appender import _Appender
+from orderwire.spool.upload.brokers import Brokers
 from service_harness import member
 
 create_client = Brokers.client

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 from loopback import free_members
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.chaos.wires import Wires
+from orderwire.server.broker import BrokerProcess
+from orderwire_lab.chaos.wires import Wires
 
 
 @asynccontextmanager

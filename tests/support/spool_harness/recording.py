@@ -9,13 +9,13 @@ from confluent_kafka.admin import AdminClient
 from polling import DEADLINE_S
 
 from orderwire import Fifo, Participant, Persistent
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.bridges.black_box import BlackBox, Triggers
-from orderwire.bridges.inbound import Inbound
-from orderwire.bridges.report import Report
 from orderwire.broker.wire.batch import COMPRESSION_MASK, walk
 from orderwire.broker.wire.compression import Compression
-from orderwire.recorder.status.run import BridgeRole
+from orderwire.recorder.black_box import BlackBox, Triggers
+from orderwire.recorder.inbound import Inbound
+from orderwire.recorder.report import Report
+from orderwire.server.broker import BrokerProcess
+from orderwire.spool.status.run import BridgeRole
 
 
 class Log(ExitStack):

@@ -5,12 +5,12 @@ import math
 from msgspec.structs import asdict, replace
 from spool_harness.store import Model
 
-from orderwire.persistence.samples import Envelope
-from orderwire.recorder.ring.files import KeptState
-from orderwire.recorder.ring.ledger import RequestPosition, TransferProgress, Window
-from orderwire.recorder.ring.store import Moment, RingEntry, RingStore
-from orderwire.recorder.ring.windows import new_id
-from orderwire.recorder.timeline import TimelineState
+from orderwire.records.samples import Envelope
+from orderwire.spool.ring.files import KeptState
+from orderwire.spool.ring.ledger import RequestPosition, TransferProgress, Window
+from orderwire.spool.ring.store import Moment, RingEntry, RingStore
+from orderwire.spool.ring.windows import new_id
+from orderwire.spool.timeline import TimelineState
 
 LIMIT = 1 << 20
 SECOND = 10**9

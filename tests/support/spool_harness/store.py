@@ -12,10 +12,10 @@ import msgspec
 from crc32c import crc32c
 
 from orderwire import Persistent
-from orderwire.persistence.records import Cause
-from orderwire.persistence.samples import Envelope, Kept
-from orderwire.recorder.spool.state import Chunk, StreamState, StreamUpdate
-from orderwire.recorder.spool.store import Store
+from orderwire.records.records import Cause
+from orderwire.records.samples import Envelope, Kept
+from orderwire.spool.state import Chunk, StreamState, StreamUpdate
+from orderwire.spool.store import Store
 
 LIMIT = 1 << 20
 """The smallest spool, whose segments have 64 KiB."""

@@ -1,6 +1,6 @@
 """Status records with chosen contents."""
 
-from orderwire.persistence.status.records import Page, RunHeartbeat, RunIdentity, StreamStatus
+from orderwire.records.status.records import Page, RunHeartbeat, RunIdentity, StreamStatus
 
 
 def status_records(run, time_ms, *, serial=1, state="running", kind="ros2", drops=(), **heartbeat):

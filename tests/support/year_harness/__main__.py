@@ -16,10 +16,10 @@ from lake_harness.inline_spark import inline_spark
 from polling import DEADLINE_S
 
 from orderwire import Credentials, Fifo, Persistent, Position, Topic, sync
-from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import Lake, Recovery, TopicSource, find_gaps, ingest_table
-from orderwire.recorder.status import reporter
-from orderwire.web.fleet.roster import SourceRoster
+from orderwire.records.status.topics import status_topic
+from orderwire.server.console.fleet.roster import SourceRoster
+from orderwire.spool.status import reporter
 from year_harness.clock import DAY_S, Clock
 from year_harness.server import Server, orderwire, until
 

@@ -14,10 +14,10 @@ from broker_harness.monitoring import free_address
 from click.testing import CliRunner
 from polling import DEADLINE_S, Poller
 
-from orderwire.aio.net.status_follower import StatusFollower
-from orderwire.aio.storage.restores import read_uptime
+from orderwire.broker.storage.restores import read_uptime
 from orderwire.cli.main import main
 from orderwire.pipeline.log.kafka_client import CLIENTS
+from orderwire.records.status.follower import StatusFollower
 from year_harness.clock import DAY_S
 
 until = Poller(interval_s=0.02).blocking

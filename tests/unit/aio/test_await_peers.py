@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 from click.testing import CliRunner
 
-from orderwire.aio.launch import local_cluster
 from orderwire.cli.main import main
+from orderwire.server import local_cluster
 
 
 def waited(monkeypatch, replies, **options):

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from orderwire.aio.cluster import status
+from orderwire.broker.cluster import status
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import Move
 

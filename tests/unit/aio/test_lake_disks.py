@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from orderwire.aio.launch.lake_disks import DiskResource, LakeDisks
+from orderwire.server.lake_disks import DiskResource, LakeDisks
 
 HOUR_S = 3_600
 

@@ -1,6 +1,6 @@
 """The end of a child's log, as error messages quote it."""
 
-from orderwire.aio.child_process import LOG_TAIL_BYTES, log_tail
+from orderwire.net.child_process import LOG_TAIL_BYTES, log_tail
 
 
 def test_a_long_log_is_quoted_from_the_start_of_a_line(tmp_path):

@@ -6,6 +6,7 @@ import pytest
 from broker_harness.logs import NOW_MS, batch, open_log
 from broker_harness.nodes import START, Node
 
+from orderwire.base import NS_PER_S
 from orderwire.broker import internal_topics
 from orderwire.broker import node as node_module
 from orderwire.broker.consumer_groups import coordinator
@@ -19,7 +20,6 @@ from orderwire.broker.wire.batch import TRANSACTIONAL
 from orderwire.broker.wire.marker import Marker, build_marker
 from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_S
 
 GROUPS, PARTITIONS, STEP = 40, 10, 30
 

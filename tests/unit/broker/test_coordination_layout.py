@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from orderwire.base.znodes import CheckVersion, Malformed, Set
 from orderwire.broker.coordination.layout import (
     BrokerData,
     IsrData,
@@ -16,7 +17,6 @@ from orderwire.broker.coordination.partition import Seen, change_isr, create_top
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import ChangeIsr, RecordLoss, Replace
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.kernel.znodes import CheckVersion, Malformed, Set
 
 TOPIC = KafkaTopic("t", bytes(range(16)), 2, {"a": "b"}, ((2, 0), (0, 1, 2)), 3)
 

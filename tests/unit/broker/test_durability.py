@@ -7,10 +7,9 @@ import pytest
 from broker_harness.logs import NOW_MS, batch, everything, open_log, placed
 from broker_harness.nodes import Node
 
-from orderwire.aio.storage.files import BrokerFiles
+from orderwire.base import ms
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import DiskStorage, MemoryStorage, StorageError
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.log.memory import MemoryFile
 from orderwire.broker.metadata.producer_ids import ProducerIds
 from orderwire.broker.metadata.topics import KafkaTopic, TopicSettings
@@ -19,6 +18,7 @@ from orderwire.broker.replication.lanes.lane import LaneFiles
 from orderwire.broker.replication.lanes.messages import CutRecord
 from orderwire.broker.replication.lanes.store import LaneStore
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.storage.files import BrokerFiles
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.produce import (
@@ -26,7 +26,7 @@ from orderwire.kafka.generated.produce import (
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.kernel import ms
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 
 def unflushed(configs):

@@ -10,9 +10,9 @@ import pytest
 from broker_harness.logs import NOW_MS, batch, open_log
 from broker_harness.nodes import Node
 
+from orderwire.base import NS_PER_S
 from orderwire.broker.compaction.trimming import SegmentTrimming, is_trimmable
 from orderwire.broker.log import MemoryStorage, StorageFull
-from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.settings import BrokerSettings
@@ -21,7 +21,7 @@ from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import delete_records
 from orderwire.kafka.generated import incremental_alter_configs as alter
-from orderwire.kernel import NS_PER_S
+from orderwire_lab.sim.faulty_storage import FaultyStorage, PowerFailure
 
 KIB, MIB = 1 << 10, 1 << 20
 

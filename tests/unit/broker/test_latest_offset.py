@@ -7,6 +7,7 @@ from broker_harness.logs import batch
 from broker_harness.nodes import decode, fetch_request
 from broker_harness.replicated_world import ALL, World
 
+from orderwire.base import ms
 from orderwire.broker.replication.effects import Advance
 from orderwire.broker.replication.view import PartitionView
 from orderwire.broker.requests.offsets import EARLIEST, LATEST, MAX_TIMESTAMP
@@ -17,7 +18,6 @@ from orderwire.kafka.generated.list_offsets import (
     ListOffsetsRequest,
     ListOffsetsTopic,
 )
-from orderwire.kernel import ms
 
 MODES = ["active-standby", "active-active", "active-active-lanes"]
 

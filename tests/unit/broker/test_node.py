@@ -6,9 +6,10 @@ import pytest
 from broker_harness.logs import batch
 from broker_harness.nodes import Node, decode, fetch_request
 
+from orderwire.base import NS_PER_MS, ms
+from orderwire.base.errors import OrderwireError, RemoteProtocolError
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import MemoryStorage, StorageError
-from orderwire.broker.log.faulty import FaultyDisk, FaultyStorage
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply
 from orderwire.broker.settings import BrokerSettings
@@ -58,8 +59,7 @@ from orderwire.kafka.generated.produce import (
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.kernel import NS_PER_MS, ms
-from orderwire.kernel.errors import OrderwireError, RemoteProtocolError
+from orderwire_lab.sim.faulty_storage import FaultyDisk, FaultyStorage
 
 FAST = BrokerSettings(flush=Flush.NONE, topics=TopicSettings(auto_create=False))
 SAFE = BrokerSettings(flush=Flush.GROUP, topics=TopicSettings(auto_create=False))

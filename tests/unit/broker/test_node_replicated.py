@@ -10,6 +10,7 @@ from broker_harness.logs import batch
 from broker_harness.nodes import decode
 from broker_harness.replicated_world import ALL, ID, Puppet, World, produce, produced
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError, ms
 from orderwire.broker import internal_topics
 from orderwire.broker.consumer_groups.group_model import CommittedOffset, OffsetRecord
 from orderwire.broker.consumer_groups.log_records import encode_record
@@ -91,7 +92,6 @@ from orderwire.kafka.generated.sync_group import (
     SyncGroupRequest,
     SyncGroupRequestAssignment,
 )
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError, ms
 
 
 def frames(count: int, version: int = 9) -> memoryview:

@@ -9,7 +9,6 @@ from broker_harness.logs import batch
 from broker_harness.nodes import Node, decode, fetch_request
 
 from orderwire.broker.flush import Flush
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.metadata.topics import TopicSettings
 from orderwire.broker.replies import Client, Outcome, Reply
 from orderwire.broker.requests.produce_admission import fast_path_partition
@@ -27,6 +26,7 @@ from orderwire.kafka.generated.produce import (
     ProduceRequest,
     TopicProduceData,
 )
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 FAST = BrokerSettings(flush=Flush.NONE, topics=TopicSettings(auto_create=False))
 EACH = BrokerSettings(flush=Flush.MESSAGE, topics=TopicSettings(auto_create=False))

@@ -2,8 +2,8 @@
 
 from random import Random
 
-from orderwire.chaos.clients import Producing
 from orderwire.demo.history import ProducedMessage
+from orderwire_lab.chaos.clients import Producing
 
 
 def producer_with(*partitions: int) -> Producing:

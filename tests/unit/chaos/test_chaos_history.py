@@ -4,14 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.broker.wire.batch import place
-from orderwire.broker.wire.records import KafkaRecord, build_batch
-from orderwire.chaos.status import is_healthy, is_quiescent
-from orderwire.demo.evidence import find, partition_folder
-from orderwire.demo.history import BrokerLife, Moved, ProducedMessage, histories
-from orderwire.trace.kafka_batches import batches_of
-from orderwire.verify.replicated.history import PartitionEvents
-from orderwire.verify.replicated.invariants import (
+from orderwire.audit.replicated.history import PartitionEvents
+from orderwire.audit.replicated.invariants import (
     CommitEvent,
     ElectionEvent,
     Event,
@@ -19,7 +13,13 @@ from orderwire.verify.replicated.invariants import (
     by_invariant,
     judge,
 )
-from orderwire.verify.replicated.merge import Noted
+from orderwire.audit.replicated.merge import Noted
+from orderwire.broker.wire.batch import place
+from orderwire.broker.wire.records import KafkaRecord, build_batch
+from orderwire.demo.evidence import find, partition_folder
+from orderwire.demo.history import BrokerLife, Moved, ProducedMessage, histories
+from orderwire.trace.kafka_batches import batches_of
+from orderwire_lab.chaos.status import is_healthy, is_quiescent
 
 TOPIC_ID = "00" * 16
 

@@ -5,7 +5,7 @@ import threading
 import pytest
 from confluent_kafka import KafkaException
 
-from orderwire.chaos import workloads
+from orderwire_lab.chaos import workloads
 
 
 def test_a_call_that_hangs_times_out_and_errors_pass_through(monkeypatch):

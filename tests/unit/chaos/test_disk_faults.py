@@ -13,12 +13,12 @@ from types import SimpleNamespace
 import pytest
 from crc32c import crc32c
 
-from orderwire.chaos.disks import checker, files, syscalls
-from orderwire.chaos.disks.checker import NO_OFFSET, Observed, ObservedGroup, check, check_group
-from orderwire.chaos.disks.clients import Clients
-from orderwire.chaos.evidence import lost_offsets
-from orderwire.chaos.status import ClusterStatus
 from orderwire.trace.kafka_batches import HEADER
+from orderwire_lab.chaos.disks import checker, files, syscalls
+from orderwire_lab.chaos.disks.checker import NO_OFFSET, Observed, ObservedGroup, check, check_group
+from orderwire_lab.chaos.disks.clients import Clients
+from orderwire_lab.chaos.evidence import lost_offsets
+from orderwire_lab.chaos.status import ClusterStatus
 
 RECORDS = [(offset, b"v%d" % offset) for offset in range(10)]
 SERVED = RECORDS[:3] + RECORDS[5:]
@@ -172,7 +172,7 @@ def test_only_the_broker_with_the_bad_disk_starts_a_new_incarnation(monkeypatch)
     async def ask_status(_):
         return {"partitions": [{"topic": "t", "partition": 0, "high_watermark": next(marks)}]}
 
-    monkeypatch.setattr("orderwire.chaos.status.ask_status", ask_status)
+    monkeypatch.setattr("orderwire_lab.chaos.status.ask_status", ask_status)
     cluster = SimpleNamespace(brokers=[SimpleNamespace(internal="", pid=0)] * 2)
     status = ClusterStatus(cluster, None, "t", pytest.fail)
     status.poll()

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.chaos.edge import checker, gap_checker, history, matching
-from orderwire.chaos.edge.plan import FAULTS, LOSSLESS_FAULTS, MEASURING_FAULTS, draw
+from orderwire_lab.chaos.edge import checker, gap_checker, history, matching
+from orderwire_lab.chaos.edge.plan import FAULTS, LOSSLESS_FAULTS, MEASURING_FAULTS, draw
 
 NS = 10**9
 

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from orderwire.chaos.edge import damage, host_clock, mosquitto
+from orderwire_lab.chaos.edge import damage, host_clock, mosquitto
 
 PROBE = """
 import sys, time

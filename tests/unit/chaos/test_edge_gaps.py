@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from orderwire.chaos.edge import gap_checker
-from orderwire.chaos.edge.gap_checker import TRUSTED, ReportedGap
-from orderwire.chaos.edge.history import LakeRow, Site
-from orderwire.chaos.edge.matching import BinMatching
+from orderwire_lab.chaos.edge import gap_checker
+from orderwire_lab.chaos.edge.gap_checker import TRUSTED, ReportedGap
+from orderwire_lab.chaos.edge.history import LakeRow, Site
+from orderwire_lab.chaos.edge.matching import BinMatching
 
 NS = 10**9
 RIGHT = {

@@ -8,11 +8,11 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from polling import DEADLINE_S
 
-from orderwire.chaos.edge.proxy import Proxy
-from orderwire.chaos.pubsub.journal import Journal, Journals
-from orderwire.chaos.pubsub.network import HostNetwork, obstacle
-from orderwire.chaos.pubsub.plan import SERVER
-from orderwire.chaos.pubsub.servers import ChaosServers
+from orderwire_lab.chaos.edge.proxy import Proxy
+from orderwire_lab.chaos.pubsub.journal import Journal, Journals
+from orderwire_lab.chaos.pubsub.network import HostNetwork, obstacle
+from orderwire_lab.chaos.pubsub.plan import SERVER
+from orderwire_lab.chaos.pubsub.servers import ChaosServers
 
 pytestmark = pytest.mark.network
 

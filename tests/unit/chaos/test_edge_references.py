@@ -2,10 +2,10 @@
 
 import pytest
 
-from orderwire.chaos.edge import gap_checker, reference_checker, window_checker
-from orderwire.chaos.edge.gap_checker import ReportedGap
-from orderwire.chaos.edge.history import LakeRow, Site
-from orderwire.chaos.edge.plan import BLACK_BOX, CAMERA, PLANT, RAW, ROBOT
+from orderwire_lab.chaos.edge import gap_checker, reference_checker, window_checker
+from orderwire_lab.chaos.edge.gap_checker import ReportedGap
+from orderwire_lab.chaos.edge.history import LakeRow, Site
+from orderwire_lab.chaos.edge.plan import BLACK_BOX, CAMERA, PLANT, RAW, ROBOT
 
 NS = 10**9
 ALL = set(range(100))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from orderwire.chaos.edge.reports import status_read_at
+from orderwire_lab.chaos.edge.reports import status_read_at
 
 FAILURE = "the fleet's tables: the ingest cannot read status records (it has no leader)"
 

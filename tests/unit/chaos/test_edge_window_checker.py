@@ -2,10 +2,10 @@
 
 import pytest
 
-from orderwire.chaos.edge import window_checker
-from orderwire.chaos.edge.gap_checker import ReportedGap
-from orderwire.chaos.edge.history import LakeRow, Site
-from orderwire.chaos.edge.plan import ALARM, BLACK_BOX, CAMERA, FAULTS, WINDOW_FAULTS, draw
+from orderwire_lab.chaos.edge import window_checker
+from orderwire_lab.chaos.edge.gap_checker import ReportedGap
+from orderwire_lab.chaos.edge.history import LakeRow, Site
+from orderwire_lab.chaos.edge.plan import ALARM, BLACK_BOX, CAMERA, FAULTS, WINDOW_FAULTS, draw
 
 NS = 10**9
 UPLOADED = {*range(47, 54), *range(70, 81)}

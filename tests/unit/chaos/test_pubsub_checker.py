@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.chaos.pubsub import checker
-from orderwire.chaos.pubsub.journal import Journal, Journals
-from orderwire.chaos.pubsub.local import KeptViews, is_shared, unix_peers
-from orderwire.chaos.pubsub.plan import (
+from orderwire_lab.chaos.pubsub import checker
+from orderwire_lab.chaos.pubsub.journal import Journal, Journals
+from orderwire_lab.chaos.pubsub.local import KeptViews, is_shared, unix_peers
+from orderwire_lab.chaos.pubsub.plan import (
     DURABILITIES,
     FAULTS,
     GROUPS,
@@ -365,7 +365,7 @@ def test_exactly_the_members_of_one_host_have_local_links():
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has local links")
 def test_the_kernel_names_the_peer_of_a_unix_socket():
     ours, theirs = socket.socketpair()
-    code = "from orderwire.chaos.pubsub.local import unix_peers; print(*unix_peers())"
+    code = "from orderwire_lab.chaos.pubsub.local import unix_peers; print(*unix_peers())"
     with ours, theirs:
         printed = subprocess.check_output([sys.executable, "-c", code], stdin=theirs, text=True)
         assert os.getpid() in map(int, printed.split())

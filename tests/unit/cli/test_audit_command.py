@@ -12,13 +12,13 @@ from click.testing import CliRunner
 from polling import DEADLINE_S
 
 from orderwire.cli.audit import command
-from orderwire.research.generators.discovery_synthetic import SyntheticDomain, synthetic_domain
-from orderwire.research.generators.synthetic import (
+from orderwire.trace.reader import write_trace
+from orderwire_lab.generators.discovery_synthetic import SyntheticDomain, synthetic_domain
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.trace.reader import write_trace
 
 
 def trace(path: Path, *, delayed: float = 0.0, algorithm: str = "jang-delta") -> str:

@@ -16,14 +16,14 @@ from click.testing import CliRunner
 from deltalake import DeltaTable, write_deltalake
 from snippets import ROOT, Snippet, run_in_shell, section, snippets
 
+from orderwire.audit.external.reader import EventFile, pieces_of
 from orderwire.cli.main import main
-from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.research.generators.synthetic import (
+from orderwire_lab.generators.group_synthetic import GroupTraceSettings, synthetic_group
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.verify.external.reader import EventFile, pieces_of
 
 HEADER = "process,event,message\n"
 LOG = HEADER + "a,send,007\nb,deliver,007\nb,send,7\nNA,deliver,7\nNA,deliver,007\n"

@@ -5,12 +5,12 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from orderwire.audit.replicated.audit import CountedFindings, conclude
+from orderwire.audit.sentences import describe, member_names
 from orderwire.cli.audit import command
 from orderwire.cli.audit.replication import print_history
 from orderwire.trace import Event, EventKind
 from orderwire.trace.reader import write_trace
-from orderwire.verify.replicated.audit import CountedFindings, conclude
-from orderwire.verify.sentences import describe, member_names
 
 SETTINGS = json.dumps({"algorithm": "jang-delta", "members": 3})
 
@@ -65,7 +65,7 @@ def test_a_file_of_several_members_names_none(tmp_path):
 def test_large_files_are_not_read_again_for_their_names(tmp_path, monkeypatch):
     for name, events in MEMBERS.items():
         write_trace(tmp_path / f"{name}.arrow", events)
-    monkeypatch.setattr("orderwire.verify.sentences.FILE_BYTES_MAX", 1)
+    monkeypatch.setattr("orderwire.audit.sentences.FILE_BYTES_MAX", 1)
     assert "process 2 delivered message 0 of process 0 after" in audited(tmp_path)
 
 

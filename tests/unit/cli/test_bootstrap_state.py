@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.aio.discovery.bootstrap_leases import read_leases
-from orderwire.aio.discovery.bootstrap_state import (
+from orderwire.base import LocalProtocolError
+from orderwire.messaging.discovery.sockets.bootstrap_leases import read_leases
+from orderwire.messaging.discovery.sockets.bootstrap_state import (
     BootstrapState,
     StateKeeper,
     must_recover,
     runtime_path,
 )
-from orderwire.kernel import LocalProtocolError
 
 HELD, FREE = BootstrapState(7, held=True), BootstrapState(7, held=False)
 HERE, ELSEWHERE = "127.0.0.1:7400", "192.168.1.2:7400"

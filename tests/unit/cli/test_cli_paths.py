@@ -7,9 +7,9 @@ import pytest
 from click.testing import CliRunner, Result
 from loopback import free_members
 
+from orderwire.base.paths import UnsupportedLocationError, local_path
 from orderwire.cli.main import main
-from orderwire.kernel.paths import UnsupportedLocationError, local_path
-from orderwire.participant.recording import Recording
+from orderwire.messaging.recording import Recording
 
 ALONE = "--me=a --member=a=127.0.0.1:0 --seconds=0.01"
 

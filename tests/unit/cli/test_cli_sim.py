@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from orderwire.cli.sim import command
-from orderwire.research.sim.causal.run import digest
 from orderwire.trace import events_from_table, read_trace
+from orderwire_lab.commands.sim import command
+from orderwire_lab.sim.causal.run import digest
 
 
 def sim(*arguments: str) -> Result:

@@ -4,9 +4,9 @@ from random import Random
 
 import pytest
 
+from orderwire.base import Instant
 from orderwire.demo.conversation import Conversation
 from orderwire.demo.script import write_script
-from orderwire.kernel import Instant
 
 TEXT = b"".join(b"line %d\n" % k for k in range(120))
 TIMEOUT = 50

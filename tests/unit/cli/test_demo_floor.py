@@ -6,6 +6,11 @@ import msgspec
 import pytest
 from web_harness.report_tables import tables_of
 
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.pages.html import write_report
+from orderwire.audit.report import RunReport
+from orderwire.base import ms
 from orderwire.demo.floor import (
     FoundFloor,
     FoundTrader,
@@ -14,12 +19,7 @@ from orderwire.demo.floor import (
     floor_told,
 )
 from orderwire.demo.settings import INSTRUMENTS, PriceUpdate
-from orderwire.kernel import ms
-from orderwire.report.html import write_report
-from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.report import RunReport
+from orderwire_lab.generators.group_synthetic import GroupTraceSettings, synthetic_group
 
 
 def found() -> FoundFloor:

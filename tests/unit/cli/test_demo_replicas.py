@@ -8,6 +8,9 @@ import pytest
 from broker_harness.replication_histories import broken, history
 from web_harness.report_tables import assert_replicas_match_json, tables_of
 
+from orderwire.audit.pages.html import write_report
+from orderwire.audit.replicated.audit import HistoryReport, audit_table
+from orderwire.audit.replicated.history import table_of
 from orderwire.demo.replicas import (
     FoundReplicas,
     found_partitions,
@@ -15,9 +18,6 @@ from orderwire.demo.replicas import (
     replicas_hold,
     replicas_told,
 )
-from orderwire.report.html import write_report
-from orderwire.verify.replicated.audit import HistoryReport, audit_table
-from orderwire.verify.replicated.history import table_of
 
 
 def partition_status(epoch: int, original: int | None, taken: int, sent: int) -> dict[str, Any]:

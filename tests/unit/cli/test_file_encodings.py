@@ -4,13 +4,13 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from orderwire.base import LocalProtocolError
 from orderwire.cli.main import main
 from orderwire.cli.options.broker_security import SecurityOptions
 from orderwire.cli.options.client_config import read_properties
 from orderwire.cli.options.zookeeper import ZookeeperOptions
 from orderwire.demo.script import ScriptError, read_text
-from orderwire.kernel import LocalProtocolError
-from orderwire.participant.recording import Recording, RecordingError
+from orderwire.messaging.recording import Recording, RecordingError
 
 
 def options(kind, **given):

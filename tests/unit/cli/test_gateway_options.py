@@ -5,7 +5,7 @@ import pytest
 from click.testing import CliRunner
 
 from orderwire.cli.options.joining import Joining, joins_group
-from orderwire.participant.discovery.backbone import Backbone
+from orderwire.messaging.discovery.backbone import Backbone
 
 DOMAIN = ("--me=a", "--bootstrap=127.0.0.1:1")
 

@@ -10,8 +10,8 @@ import pytest
 from click.testing import CliRunner
 from polling import DEADLINE_S
 
+from orderwire.base.extras import EXTRAS
 from orderwire.cli.main import COMMANDS, main
-from orderwire.kernel.extras import EXTRAS
 
 BROKER = ("broker", "metrics", "persistent", "tls", "zookeeper")
 HIDE = """

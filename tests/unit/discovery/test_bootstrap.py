@@ -4,10 +4,16 @@ from typing import Any
 
 import pytest
 
-from orderwire.discovery.bootstrap import EPOCH_MAX, EPOCH_SHIFT, BootstrapServer, LeaseHolder
-from orderwire.discovery.commands import Unreachable
-from orderwire.discovery.effects import Post
-from orderwire.discovery.messages import (
+from orderwire.base import Instant, LocalProtocolError, RemoteProtocolError, ms
+from orderwire.messaging.discovery.core.bootstrap import (
+    EPOCH_MAX,
+    EPOCH_SHIFT,
+    BootstrapServer,
+    LeaseHolder,
+)
+from orderwire.messaging.discovery.core.commands import Unreachable
+from orderwire.messaging.discovery.core.effects import Post
+from orderwire.messaging.discovery.core.messages import (
     MESSAGE_BYTES_MAX,
     Contact,
     Full,
@@ -23,9 +29,8 @@ from orderwire.discovery.messages import (
     Row,
     encode,
 )
-from orderwire.discovery.ring import UP
-from orderwire.discovery.settings import BootstrapSettings
-from orderwire.kernel import Instant, LocalProtocolError, RemoteProtocolError, ms
+from orderwire.messaging.discovery.core.ring import UP
+from orderwire.messaging.discovery.core.settings import BootstrapSettings
 
 LEASE = ms(9_000)
 

@@ -4,10 +4,11 @@ from typing import Any
 
 import pytest
 
-from orderwire.discovery import broadcasting
-from orderwire.discovery.broadcasting import Broadcasts
-from orderwire.discovery.effects import DiscoveryEffects, Post
-from orderwire.discovery.messages import (
+from orderwire.base import Instant, ms
+from orderwire.messaging.discovery.core import broadcasting
+from orderwire.messaging.discovery.core.broadcasting import Broadcasts
+from orderwire.messaging.discovery.core.effects import DiscoveryEffects, Post
+from orderwire.messaging.discovery.core.messages import (
     HOPS_MAX,
     Contact,
     Heartbeat,
@@ -19,11 +20,10 @@ from orderwire.discovery.messages import (
     Update,
     aged,
 )
-from orderwire.discovery.ring import DOWN, UP
-from orderwire.discovery.roster import Roster
-from orderwire.discovery.settings import PATIENCE_NS_MAX, DiscoverySettings
-from orderwire.discovery.timers import Timers
-from orderwire.kernel import Instant, ms
+from orderwire.messaging.discovery.core.ring import DOWN, UP
+from orderwire.messaging.discovery.core.roster import Roster
+from orderwire.messaging.discovery.core.settings import PATIENCE_NS_MAX, DiscoverySettings
+from orderwire.messaging.discovery.core.timers import Timers
 
 T0 = Instant(0)
 ME = 3

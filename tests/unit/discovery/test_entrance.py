@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
-from orderwire.discovery.commands import Granted, IdWanted, JoinRefused
-from orderwire.discovery.effects import Post
-from orderwire.discovery.entrance import (
+from orderwire.base import Indicate, Instant, RemoteProtocolError, ms
+from orderwire.messaging.discovery.core.commands import Granted, IdWanted, JoinRefused
+from orderwire.messaging.discovery.core.effects import Post
+from orderwire.messaging.discovery.core.entrance import (
     ALONE_ROUNDS,
     REQUEST_BACKOFF_MAX,
     SEEDS_MAX,
@@ -19,7 +20,7 @@ from orderwire.discovery.entrance import (
     ServerIdSource,
     drawn_id,
 )
-from orderwire.discovery.messages import (
+from orderwire.messaging.discovery.core.messages import (
     Contact,
     Full,
     Hello,
@@ -32,9 +33,8 @@ from orderwire.discovery.messages import (
     RequestId,
     Taken,
 )
-from orderwire.discovery.roster import Roster
-from orderwire.discovery.settings import ID_SPACE_MAX, DiscoverySettings
-from orderwire.kernel import Indicate, Instant, RemoteProtocolError, ms
+from orderwire.messaging.discovery.core.roster import Roster
+from orderwire.messaging.discovery.core.settings import ID_SPACE_MAX, DiscoverySettings
 
 SETTINGS = DiscoverySettings()
 T0 = Instant(0)

@@ -6,9 +6,10 @@ from typing import Any, TypeVar
 
 import pytest
 
-from orderwire.discovery import exchange, fdp, node
-from orderwire.discovery.antientropy import SEED_TRIES
-from orderwire.discovery.commands import (
+from orderwire.base import Indicate, Instant, LocalProtocolError, RemoteProtocolError, ms
+from orderwire.messaging.discovery.core import exchange, fdp, node
+from orderwire.messaging.discovery.core.antientropy import SEED_TRIES
+from orderwire.messaging.discovery.core.commands import (
     Change,
     End,
     Ended,
@@ -22,16 +23,16 @@ from orderwire.discovery.commands import (
     Unreachable,
     WholeMaps,
 )
-from orderwire.discovery.effects import DiscoveryEffects, Post
-from orderwire.discovery.entrance import (
+from orderwire.messaging.discovery.core.effects import DiscoveryEffects, Post
+from orderwire.messaging.discovery.core.entrance import (
     ExternalIdSource,
     IdSource,
     SeedIdSource,
     ServerIdSource,
     drawn_id,
 )
-from orderwire.discovery.fdp import FdpNode
-from orderwire.discovery.messages import (
+from orderwire.messaging.discovery.core.fdp import FdpNode
+from orderwire.messaging.discovery.core.messages import (
     MESSAGE_BYTES_MAX,
     Carried,
     Contact,
@@ -59,15 +60,14 @@ from orderwire.discovery.messages import (
     Update,
     encode,
 )
-from orderwire.discovery.ring import UP
-from orderwire.discovery.settings import (
+from orderwire.messaging.discovery.core.ring import UP
+from orderwire.messaging.discovery.core.settings import (
     DELTAS_MAX,
     EARLY_MESSAGES_MAX,
     MAP_BYTES_MAX,
     MEMBERS_MAX,
     DiscoverySettings,
 )
-from orderwire.kernel import Indicate, Instant, LocalProtocolError, RemoteProtocolError, ms
 
 T0 = Instant(0)
 ME, INC, SPACE = 3, 50, 16

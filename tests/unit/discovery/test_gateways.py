@@ -11,22 +11,22 @@ from protocol_harness.domains_world import SEEDS, DomainsWorld
 from protocol_harness.drawn_maps import FOREIGN
 from sweeps import swept
 
-from orderwire.discovery.asking import Response
-from orderwire.discovery.commands import Change
-from orderwire.discovery.domains import backbone_guid, gateways, merged
-from orderwire.discovery.foreign import ForeignCache
-from orderwire.discovery.gateway import Gateway, GatewaySettings
-from orderwire.discovery.map_codec import decode, decode_map, encode_map
-from orderwire.discovery.maps import (
+from orderwire.base import Instant, RemoteProtocolError, ms, stream
+from orderwire.messaging.discovery.core.asking import Response
+from orderwire.messaging.discovery.core.commands import Change
+from orderwire.messaging.discovery.core.domains import backbone_guid, gateways, merged
+from orderwire.messaging.discovery.core.foreign import ForeignCache
+from orderwire.messaging.discovery.core.gateway import Gateway, GatewaySettings
+from orderwire.messaging.discovery.core.map_codec import decode, decode_map, encode_map
+from orderwire.messaging.discovery.core.maps import (
     EndpointData,
     EndpointKind,
     ForeignData,
     Map,
     ParticipantData,
 )
-from orderwire.discovery.messages import Ask, Detail, Details, MapRecord
-from orderwire.discovery.summaries import Interests, Wanted
-from orderwire.kernel import Instant, RemoteProtocolError, ms, stream
+from orderwire.messaging.discovery.core.messages import Ask, Detail, Details, MapRecord
+from orderwire.messaging.discovery.core.summaries import Interests, Wanted
 
 READER, WRITER = EndpointKind
 STEADY = {"Heartbeat", "Sync", "SyncReply", "Hello", "Members"}

@@ -11,14 +11,16 @@ from hypothesis import strategies as st
 from protocol_harness.drawn_maps import ENDPOINTS
 from sweeps import swept
 
-from orderwire.discovery.asking import Asking, SummarySource
-from orderwire.discovery.commands import Ended, Learnt
-from orderwire.discovery.interest import InterestNode, Listed
-from orderwire.discovery.map_codec import CHANGES_MAX, decode_map, encode_map
-from orderwire.discovery.maps import EndpointData, EndpointKind, Map, ParticipantData
-from orderwire.discovery.messages import Ask, Details, MapRecord, decode, encode
-from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings
-from orderwire.discovery.summaries import (
+from orderwire.base import Instant, LocalProtocolError, RemoteProtocolError, ms, stream
+from orderwire.base.patterns import Pattern
+from orderwire.messaging.discovery.core.asking import Asking, SummarySource
+from orderwire.messaging.discovery.core.commands import Ended, Learnt
+from orderwire.messaging.discovery.core.interest import InterestNode, Listed
+from orderwire.messaging.discovery.core.map_codec import CHANGES_MAX, decode_map, encode_map
+from orderwire.messaging.discovery.core.maps import EndpointData, EndpointKind, Map, ParticipantData
+from orderwire.messaging.discovery.core.messages import Ask, Details, MapRecord, decode, encode
+from orderwire.messaging.discovery.core.settings import BootstrapSettings, DiscoverySettings
+from orderwire.messaging.discovery.core.summaries import (
     HASHES_MAX,
     CompactSummaries,
     EndpointIndex,
@@ -32,9 +34,7 @@ from orderwire.discovery.summaries import (
     topic_hash,
     unpack_hashes,
 )
-from orderwire.kernel import Instant, LocalProtocolError, RemoteProtocolError, ms, stream
-from orderwire.kernel.patterns import Pattern
-from orderwire.research.sim.discovery.world import DiscoveryFaults, DiscoveryWorld
+from orderwire_lab.sim.discovery.world import DiscoveryFaults, DiscoveryWorld
 
 READER, WRITER = EndpointKind
 ANA = ParticipantData("guid-1", "ana")

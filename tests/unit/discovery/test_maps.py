@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given, settings
 from protocol_harness.drawn_maps import MAPS
 
-from orderwire.discovery.maps import (
+from orderwire.base import LocalProtocolError, RemoteProtocolError
+from orderwire.messaging.discovery.core.maps import (
     ENDPOINTS_MAX,
     EndpointData,
     EndpointKind,
@@ -15,7 +16,6 @@ from orderwire.discovery.maps import (
     applied,
     difference,
 )
-from orderwire.kernel import LocalProtocolError, RemoteProtocolError
 
 ANA = ParticipantData("guid-1", "ana", (("data", "127.0.0.1:7401"),), (("gateway", "willing"),))
 POSE = EndpointData(1, EndpointKind.WRITER, "robot/pose", "Pose")

@@ -10,7 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from protocol_harness.drawn_maps import MAPS, TOPICS
 
-from orderwire.discovery.map_codec import (
+from orderwire.base import LocalProtocolError, RemoteProtocolError
+from orderwire.messaging.discovery.core.map_codec import (
     _PRESET,
     CHANGES_MAX,
     DECODED_BYTES_MAX,
@@ -23,7 +24,7 @@ from orderwire.discovery.map_codec import (
     partial,
     plain_form,
 )
-from orderwire.discovery.maps import (
+from orderwire.messaging.discovery.core.maps import (
     EndpointData,
     EndpointKind,
     ForeignData,
@@ -32,11 +33,10 @@ from orderwire.discovery.maps import (
     ParticipantData,
     difference,
 )
-from orderwire.discovery.messages import MapRecord
-from orderwire.discovery.own import Own
-from orderwire.discovery.roster import Roster
-from orderwire.discovery.settings import DELTAS_MAX, DiscoverySettings
-from orderwire.kernel import LocalProtocolError, RemoteProtocolError
+from orderwire.messaging.discovery.core.messages import MapRecord
+from orderwire.messaging.discovery.core.own import Own
+from orderwire.messaging.discovery.core.roster import Roster
+from orderwire.messaging.discovery.core.settings import DELTAS_MAX, DiscoverySettings
 
 ANA = ParticipantData("guid-1", "ana")
 

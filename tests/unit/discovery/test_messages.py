@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from protocol_harness.drawn_messages import KINDS, of_kind
 
-from orderwire.discovery.messages import (
+from orderwire.base import RemoteProtocolError
+from orderwire.messaging.discovery.core.messages import (
     COUNT_MAX,
     DEFLATED,
     HOPS_MAX,
@@ -34,8 +35,7 @@ from orderwire.discovery.messages import (
     encode,
     nominal_bytes,
 )
-from orderwire.discovery.ring import UP
-from orderwire.kernel import RemoteProtocolError
+from orderwire.messaging.discovery.core.ring import UP
 
 _RNG = Random(1)
 REAL_ROWS = tuple(

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from orderwire.discovery.ring import (
+from orderwire.messaging.discovery.core.ring import (
     DOWN,
     UP,
     Hop,

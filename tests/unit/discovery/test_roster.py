@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from orderwire.discovery.messages import Contact, MapRecord, Row, Status
-from orderwire.discovery.roster import RECORD_LIFE_FAILS, Roster, RosterMerge
-from orderwire.discovery.settings import DiscoverySettings
-from orderwire.kernel import Instant, ms
+from orderwire.base import Instant, ms
+from orderwire.messaging.discovery.core.messages import Contact, MapRecord, Row, Status
+from orderwire.messaging.discovery.core.roster import RECORD_LIFE_FAILS, Roster, RosterMerge
+from orderwire.messaging.discovery.core.settings import DiscoverySettings
 
 FAIL = ms(6_000)
 SPARSE = 1 << 64

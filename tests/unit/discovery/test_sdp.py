@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from orderwire.kernel import (
+from orderwire.base import (
     Broadcast,
     Indicate,
     Instant,
@@ -16,7 +16,7 @@ from orderwire.kernel import (
     Send,
     ms,
 )
-from orderwire.research.baselines.discovery.omg_sdp import (
+from orderwire_lab.baselines.discovery.omg_sdp import (
     EndpointLearned,
     OfferEndpoints,
     OmgSdp,
@@ -27,7 +27,7 @@ from orderwire.research.baselines.discovery.omg_sdp import (
     SdpStart,
     SendData,
 )
-from orderwire.research.baselines.discovery.sdp_messages import (
+from orderwire_lab.baselines.discovery.sdp_messages import (
     ACKNACK_BYTES,
     ENDPOINTS_MAX,
     HEARTBEAT_BYTES,
@@ -42,7 +42,7 @@ from orderwire.research.baselines.discovery.sdp_messages import (
     endpoint_ack,
     endpoint_data,
 )
-from orderwire.research.baselines.discovery.sdp_settings import MODERN, PAPER, VENDORS, SdpSettings
+from orderwire_lab.baselines.discovery.sdp_settings import MODERN, PAPER, VENDORS, SdpSettings
 
 S = ms(1_000)
 ME, YOU = ProcessId(0), ProcessId(1)

@@ -5,23 +5,23 @@ from typing import Any
 
 import pytest
 
-from orderwire.kernel import Broadcast, Instant, ProcessId, Send, ms
-from orderwire.research.baselines.discovery.omg_sdp import (
+from orderwire.base import Broadcast, Instant, ProcessId, Send, ms
+from orderwire_lab.baselines.discovery.omg_sdp import (
     EndpointLearned,
     Indicate,
     PeerJoined,
     SdpStart,
     SendData,
 )
-from orderwire.research.baselines.discovery.sdp_bloom import BloomFilter, SdpBloom
-from orderwire.research.baselines.discovery.sdp_messages import (
+from orderwire_lab.baselines.discovery.sdp_bloom import BloomFilter, SdpBloom
+from orderwire_lab.baselines.discovery.sdp_messages import (
     AckNack,
     Announcement,
     SedpHeartbeat,
     SedpRequest,
     endpoint_data,
 )
-from orderwire.research.baselines.discovery.sdp_settings import SdpSettings
+from orderwire_lab.baselines.discovery.sdp_settings import SdpSettings
 
 YOU = ProcessId(1)
 S = ms(1_000)

@@ -4,14 +4,23 @@ from random import Random
 
 import pytest
 
-from orderwire.discovery.commands import Change, End, Ended, Gone, Granted, IdWanted, Learnt, Start
-from orderwire.discovery.effects import DiscoveryEffects, Post
-from orderwire.discovery.entrance import ExternalIdSource
-from orderwire.discovery.messages import Contact, Heartbeat, Maps, Row, Sync
-from orderwire.discovery.ring import UP
-from orderwire.discovery.settings import DiscoverySettings
-from orderwire.kernel import Indicate, Instant, LocalProtocolError, RemoteProtocolError, ms
-from orderwire.research.baselines.discovery.tcp_mesh import MeshNode
+from orderwire.base import Indicate, Instant, LocalProtocolError, RemoteProtocolError, ms
+from orderwire.messaging.discovery.core.commands import (
+    Change,
+    End,
+    Ended,
+    Gone,
+    Granted,
+    IdWanted,
+    Learnt,
+    Start,
+)
+from orderwire.messaging.discovery.core.effects import DiscoveryEffects, Post
+from orderwire.messaging.discovery.core.entrance import ExternalIdSource
+from orderwire.messaging.discovery.core.messages import Contact, Heartbeat, Maps, Row, Sync
+from orderwire.messaging.discovery.core.ring import UP
+from orderwire.messaging.discovery.core.settings import DiscoverySettings
+from orderwire_lab.baselines.discovery.tcp_mesh import MeshNode
 
 NOW = Instant(0)
 

@@ -1,7 +1,7 @@
 """Named timers: the last setting counts, and what is due comes in the order of its times."""
 
-from orderwire.discovery.timers import SLACK, Timers
-from orderwire.kernel import Instant
+from orderwire.base import Instant
+from orderwire.messaging.discovery.core.timers import SLACK, Timers
 
 
 def test_the_earliest_is_next() -> None:

@@ -1,6 +1,6 @@
 """Exponential backoff."""
 
-from orderwire.kernel.backoff import Backoff
+from orderwire.base.backoff import Backoff
 
 
 def test_delays_double_up_to_the_maximum_and_restart_after_a_reset() -> None:

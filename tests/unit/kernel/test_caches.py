@@ -2,7 +2,7 @@ from collections import OrderedDict
 
 import pytest
 
-from orderwire.kernel.caches import remember, trim
+from orderwire.base.caches import remember, trim
 
 
 @pytest.mark.parametrize("kind", [dict, OrderedDict])

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from orderwire.kernel import files
+from orderwire.base import files
 
 
 def test_failed_write_keeps_the_old_content_and_leaves_no_temporary_file(tmp_path):

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from orderwire.kernel import (
+from orderwire.base import (
     Destinations,
     InputsHeader,
     ProcessId,
@@ -13,7 +13,7 @@ from orderwire.kernel import (
     submitted,
     write_input,
 )
-from orderwire.ordering.pdu import Lost, Multicast, OrderingCommand
+from orderwire.messaging.causal.core.pdu import Lost, Multicast, OrderingCommand
 
 
 def test_written_inputs_are_read_back() -> None:

@@ -1,6 +1,6 @@
 import os
 
-from orderwire.kernel.locks import close_locked, open_locked, try_lock, wait_for_lock
+from orderwire.base.locks import close_locked, open_locked, try_lock, wait_for_lock
 
 
 def test_a_lock_file_has_one_owner_at_a_time(tmp_path):

@@ -8,23 +8,23 @@ from typing import Any
 import msgspec
 import pytest
 
-from orderwire.aio.discovery.bootstrap_state import BootstrapState
-from orderwire.aio.discovery.frames import _MAGIC, DiscoveryHello
+from orderwire.base import LocalProtocolError, RemoteProtocolError, read_inputs
 from orderwire.broker.log.memory import MemoryStorage
 from orderwire.broker.log.sealed import seal, unseal
 from orderwire.broker.metadata.producer_ids import _FILE as _IDS
 from orderwire.broker.metadata.producer_ids import ProducerIds, StateDamaged
 from orderwire.broker.metadata.topics import _FILE as _TOPICS
 from orderwire.broker.metadata.topics import TopicsDamaged, TopicSettings, TopicStore
-from orderwire.discovery import map_codec, messages
-from orderwire.discovery.map_codec import decode_delta, decode_map, partial
-from orderwire.discovery.messages import MapRecord
-from orderwire.discovery.summaries import decode_summary
-from orderwire.kernel import LocalProtocolError, RemoteProtocolError, read_inputs
-from orderwire.participant import control
-from orderwire.research.lab.experiment import read_experiment
-from orderwire.research.sim.causal.scenario import read_scenario
-from orderwire.research.sim.vectors import VectorError, _read_object
+from orderwire.messaging import control
+from orderwire.messaging.discovery.core import map_codec, messages
+from orderwire.messaging.discovery.core.map_codec import decode_delta, decode_map, partial
+from orderwire.messaging.discovery.core.messages import MapRecord
+from orderwire.messaging.discovery.core.summaries import decode_summary
+from orderwire.messaging.discovery.sockets.bootstrap_state import BootstrapState
+from orderwire.messaging.discovery.sockets.frames import _MAGIC, DiscoveryHello
+from orderwire_lab.experiments.experiment import read_experiment
+from orderwire_lab.sim.causal.scenario import read_scenario
+from orderwire_lab.sim.vectors import VectorError, _read_object
 
 DEEP = b"\x91" * 1_000_000 + b"\xc0"
 """MessagePack arrays nested beyond the recursion limit, which is higher in newer Pythons."""

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 from polling import DEADLINE_S
 
-from orderwire.aio.discovery.bootstrap_state import BootstrapState, runtime_path
-from orderwire.kernel.files import make_private_directory
-from orderwire.kernel.scratch import temporary_folder
+from orderwire.base.files import make_private_directory
+from orderwire.base.scratch import temporary_folder
+from orderwire.messaging.discovery.sockets.bootstrap_state import BootstrapState, runtime_path
 
 SERVICE = """
 import subprocess, sys, tempfile
-from orderwire.kernel.scratch import leave_shared_temporary_folder
+from orderwire.base.scratch import leave_shared_temporary_folder
 
 leave_shared_temporary_folder()
 print(tempfile.mkstemp()[1], subprocess.getoutput("mktemp"), flush=True)

@@ -1,7 +1,7 @@
 """The varints that Orderwire's PDUs, the Kafka codec and the pipeline share."""
 
+from orderwire.base.wire import encode_varint, read_varint, varint_bytes
 from orderwire.kafka.codec import uvarint
-from orderwire.kernel.wire import encode_varint, read_varint, varint_bytes
 
 
 def test_a_varint_has_its_lowest_seven_bits_first() -> None:

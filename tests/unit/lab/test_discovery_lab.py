@@ -7,19 +7,19 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from orderwire.cli.lab import command
-from orderwire.research.lab.claims import judge_claims
-from orderwire.research.lab.config import Config, SweepRow, code_version, run_row, run_spec
-from orderwire.research.lab.discovery_config import PROTOCOLS, SDP, DiscoveryConfig
-from orderwire.research.lab.experiment import (
+from orderwire_lab.commands.lab import command
+from orderwire_lab.experiments.claims import judge_claims
+from orderwire_lab.experiments.config import Config, SweepRow, code_version, run_row, run_spec
+from orderwire_lab.experiments.discovery_config import PROTOCOLS, SDP, DiscoveryConfig
+from orderwire_lab.experiments.experiment import (
     Experiment,
     experiments,
     find_experiment,
     read_experiment,
 )
-from orderwire.research.lab.picture import draw
-from orderwire.research.lab.runs import plan
-from orderwire.research.lab.table import RunMeasures, tidy
+from orderwire_lab.experiments.picture import draw
+from orderwire_lab.experiments.runs import plan
+from orderwire_lab.experiments.table import RunMeasures, tidy
 
 TINY = """
 name = "tiny"

@@ -7,20 +7,25 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from orderwire.cli.lab import command
-from orderwire.kernel import ms
-from orderwire.ordering.catalog import algorithm
-from orderwire.ordering.settings import OrderingSettings
-from orderwire.research.lab.claims import judge_claims
-from orderwire.research.lab.config import Config, SweepRow, run_row
-from orderwire.research.lab.experiment import Claim, experiments, find_experiment, read_experiment
-from orderwire.research.lab.runs import plan
-from orderwire.research.lab.table import RunMeasures, mean_of, tidy
-from orderwire.research.sim.causal.measure import MeasurePlan, measure
-from orderwire.research.sim.causal.scenario import ScriptedSend, Workload
-from orderwire.research.sim.engine.delays import Constant
-from orderwire.research.sim.engine.host import Computation
-from orderwire.research.sim.engine.network import NetworkSettings
+from orderwire.base import ms
+from orderwire.messaging.causal.core.catalog import algorithm
+from orderwire.messaging.causal.core.settings import OrderingSettings
+from orderwire_lab.commands.lab import command
+from orderwire_lab.experiments.claims import judge_claims
+from orderwire_lab.experiments.config import Config, SweepRow, run_row
+from orderwire_lab.experiments.experiment import (
+    Claim,
+    experiments,
+    find_experiment,
+    read_experiment,
+)
+from orderwire_lab.experiments.runs import plan
+from orderwire_lab.experiments.table import RunMeasures, mean_of, tidy
+from orderwire_lab.sim.causal.measure import MeasurePlan, measure
+from orderwire_lab.sim.causal.scenario import ScriptedSend, Workload
+from orderwire_lab.sim.engine.delays import Constant
+from orderwire_lab.sim.engine.host import Computation
+from orderwire_lab.sim.engine.network import NetworkSettings
 
 TINY = """
 name = "tiny"

@@ -5,16 +5,16 @@ import json
 import msgspec
 import pytest
 
-from orderwire.research.lab.config import FAMILIES, SweepRow, code_version, run_spec
-from orderwire.research.lab.experiment import (
+from orderwire_lab.experiments.config import FAMILIES, SweepRow, code_version, run_spec
+from orderwire_lab.experiments.experiment import (
     Experiment,
     experiments,
     find_experiment,
     read_experiment,
 )
-from orderwire.research.lab.models.s004 import TABLE_5, claimed_end_to_end, sigma_of
-from orderwire.research.lab.replication_config import MODES, TEXT_MESSAGES, ReplicationConfig
-from orderwire.research.sim.replication.timed import TimedResult
+from orderwire_lab.experiments.models.s004 import TABLE_5, claimed_end_to_end, sigma_of
+from orderwire_lab.experiments.replication_config import MODES, TEXT_MESSAGES, ReplicationConfig
+from orderwire_lab.sim.replication.timed import TimedResult
 
 FIGURES = [name for name in experiments() if name.startswith("s004-")]
 TINY = """

@@ -4,16 +4,16 @@ import random
 
 import pytest
 
-from orderwire.kernel import Indicate, RemoteProtocolError
-from orderwire.ordering.bursts import (
+from orderwire.base import Indicate, RemoteProtocolError
+from orderwire.messaging.causal.core.bursts import (
     BURST_SAMPLES_MAX,
     BurstBuilder,
     BurstCursor,
     messages_of,
     split,
 )
-from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.ordering.pdu import Burst, Delivered, DiscardReason, Multicast
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.pdu import Burst, Delivered, DiscardReason, Multicast
 
 START = 1_800_000_000_000_000_000
 
@@ -111,5 +111,7 @@ def test_the_all_to_all_path_of_bounded_jang_sends_the_same_pdus(monkeypatch):
         return sent
 
     fast = run()
-    monkeypatch.setattr("orderwire.ordering.bounded_jang._shared_by_all", lambda *_: False)
+    monkeypatch.setattr(
+        "orderwire.messaging.causal.core.bounded_jang._shared_by_all", lambda *_: False
+    )
     assert fast == run()

@@ -4,11 +4,11 @@ from random import Random
 
 import pytest
 
-from orderwire.kernel import Indicate, RemoteProtocolError, Send, ms
-from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.ordering.clock_sync import POLL_NS, TIME_MAX_NS, ClockSync
-from orderwire.ordering.pdu import ClockStepped, Delivered, Multicast
-from orderwire.ordering.settings import OrderingSettings
+from orderwire.base import Indicate, RemoteProtocolError, Send, ms
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
+from orderwire.messaging.causal.core.clock_sync import POLL_NS, TIME_MAX_NS, ClockSync
+from orderwire.messaging.causal.core.pdu import ClockStepped, Delivered, Multicast
+from orderwire.messaging.causal.core.settings import OrderingSettings
 
 HOUR = ms(3_600_000)
 

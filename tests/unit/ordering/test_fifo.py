@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from orderwire.kernel import (
+from orderwire.base import (
     Effects,
     Indicate,
     Instant,
@@ -15,9 +15,16 @@ from orderwire.kernel import (
     destinations,
     ms,
 )
-from orderwire.ordering.fifo import FifoCore, FifoPdu
-from orderwire.ordering.pdu import Delivered, Discarded, DiscardReason, Lost, Multicast, Restarted
-from orderwire.ordering.settings import OrderingSettings
+from orderwire.messaging.causal.core.fifo import FifoCore, FifoPdu
+from orderwire.messaging.causal.core.pdu import (
+    Delivered,
+    Discarded,
+    DiscardReason,
+    Lost,
+    Multicast,
+    Restarted,
+)
+from orderwire.messaging.causal.core.settings import OrderingSettings
 
 LIFETIME = ms(100)
 SENDER = ProcessId(0)

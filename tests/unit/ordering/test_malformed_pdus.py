@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from orderwire.kernel import (
+from orderwire.base import (
     Effects,
     Indicate,
     Instant,
@@ -25,17 +25,17 @@ from orderwire.kernel import (
     ms,
     us,
 )
-from orderwire.kernel.wire import encode_varint
-from orderwire.ordering.bounded_jang_codec import NO_FLOOR, BoundedJangPdu
-from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.ordering.fifo import FifoPdu
-from orderwire.ordering.jang_delta_codec import JangDeltaPdu
-from orderwire.ordering.pdu import Multicast, Sent
-from orderwire.ordering.wire import encode_head
-from orderwire.research.baselines.causal.adelstein_singhal import AdelsteinSinghalPdu
-from orderwire.research.baselines.causal.predecessor_sets import PredecessorSetsPdu
-from orderwire.research.baselines.causal.rodrigues_deadline import RodriguesDeadlinePdu
-from orderwire.research.baselines.causal.tags_codec import EntriesPdu, MatrixPdu, PairsPdu
+from orderwire.base.wire import encode_varint
+from orderwire.messaging.causal.baselines.adelstein_singhal import AdelsteinSinghalPdu
+from orderwire.messaging.causal.baselines.predecessor_sets import PredecessorSetsPdu
+from orderwire.messaging.causal.baselines.rodrigues_deadline import RodriguesDeadlinePdu
+from orderwire.messaging.causal.baselines.tags_codec import EntriesPdu, MatrixPdu, PairsPdu
+from orderwire.messaging.causal.core.bounded_jang_codec import NO_FLOOR, BoundedJangPdu
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.fifo import FifoPdu
+from orderwire.messaging.causal.core.jang_delta_codec import JangDeltaPdu
+from orderwire.messaging.causal.core.pdu import Multicast, Sent
+from orderwire.messaging.causal.core.wire import encode_head
 
 SMALL = OrderingSettings(members=5, lifetime_ns=ms(250), max_cb=3)
 LARGE = OrderingSettings(members=40, lifetime_ns=ms(250), tick_ns=us(100), max_cb=3)

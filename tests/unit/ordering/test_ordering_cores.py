@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from orderwire.kernel import (
+from orderwire.base import (
     Effects,
     Indicate,
     Instant,
@@ -18,10 +18,22 @@ from orderwire.kernel import (
     probes,
     us,
 )
-from orderwire.ordering.catalog import ALGORITHMS, Algorithm, OrderingSettings, algorithm
-from orderwire.ordering.jang_delta import JangDelta
-from orderwire.ordering.jang_delta_codec import JangDeltaPdu
-from orderwire.ordering.pdu import Delivered, Discarded, DiscardReason, Lost, Multicast, Sent
+from orderwire.messaging.causal.core.catalog import (
+    ALGORITHMS,
+    Algorithm,
+    OrderingSettings,
+    algorithm,
+)
+from orderwire.messaging.causal.core.jang_delta import JangDelta
+from orderwire.messaging.causal.core.jang_delta_codec import JangDeltaPdu
+from orderwire.messaging.causal.core.pdu import (
+    Delivered,
+    Discarded,
+    DiscardReason,
+    Lost,
+    Multicast,
+    Sent,
+)
 
 SETTINGS = OrderingSettings(members=3, lifetime_ns=ms(100), epsilon_ns=ms(1))
 ENTRIES = pytest.mark.parametrize("entry", ALGORITHMS.values(), ids=lambda entry: entry.name)
@@ -179,7 +191,7 @@ def test_a_loss_report_changes_nothing_where_the_deadline_decides(name: str) -> 
 def test_unordered_remembers_a_bounded_number_of_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("orderwire.ordering.unordered.STAMPS_REMEMBERED", 4)
+    monkeypatch.setattr("orderwire.messaging.causal.core.unordered.STAMPS_REMEMBERED", 4)
     sender, receiver = pair(ALGORITHMS["unordered"])
     pdus = [
         first_pdu(sender.submit(Multicast(b"m", destinations([1])), Instant(index)))
@@ -197,7 +209,7 @@ def test_unordered_remembers_a_bounded_number_of_messages(
 def test_unordered_delivers_a_message_however_many_have_overtaken_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("orderwire.ordering.unordered.STAMPS_REMEMBERED", 4)
+    monkeypatch.setattr("orderwire.messaging.causal.core.unordered.STAMPS_REMEMBERED", 4)
     sender, receiver = pair(ALGORITHMS["unordered"])
     overtaken, *others = [
         first_pdu(sender.submit(Multicast(b"m", destinations([1])), Instant(index)))

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.kernel import Destinations, ProcessId, RemoteProtocolError, destinations
-from orderwire.kernel.wire import encode_varint
-from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.ordering.fifo import FifoCodec, FifoPdu, incarnation_of
-from orderwire.ordering.jang_delta_codec import (
+from orderwire.base import Destinations, ProcessId, RemoteProtocolError, destinations
+from orderwire.base.wire import encode_varint
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.fifo import FifoCodec, FifoPdu, incarnation_of
+from orderwire.messaging.causal.core.jang_delta_codec import (
     ControlLayout,
     Entries,
     JangDeltaCodec,
@@ -18,8 +18,14 @@ from orderwire.ordering.jang_delta_codec import (
     join_waits,
     printed_bytes,
 )
-from orderwire.ordering.unordered import UnorderedCodec, UnorderedPdu
-from orderwire.ordering.wire import FRONT_BYTES, decode_head, decode_set, encode_head, encode_set
+from orderwire.messaging.causal.core.unordered import UnorderedCodec, UnorderedPdu
+from orderwire.messaging.causal.core.wire import (
+    FRONT_BYTES,
+    decode_head,
+    decode_set,
+    encode_head,
+    encode_set,
+)
 
 MEMBERS = 4_096
 ME = ProcessId(0)

@@ -1,6 +1,6 @@
 """A voter takes part in only one lineage, so that two foundings cannot both have a majority."""
 
-from orderwire.ordering.total.voting.messages import (
+from orderwire.messaging.total.core.voting.messages import (
     Decided,
     Decision,
     Founding,
@@ -8,7 +8,7 @@ from orderwire.ordering.total.voting.messages import (
     Prepare,
     VotedView,
 )
-from orderwire.ordering.total.voting.paxos import PaxosRegister, Votes
+from orderwire.messaging.total.core.voting.paxos import PaxosRegister, Votes
 
 ANA, BEN, EVA = VOTERS = Node("ana", 1), Node("ben", 2), Node("eva", 3)
 VIEW = VotedView(number=1, members=())

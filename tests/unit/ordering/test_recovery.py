@@ -2,11 +2,11 @@
 
 import pytest
 
-from orderwire.kernel import Send, ms
-from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.ordering.pdu import Lost, Multicast, Reachable, Restarted
-from orderwire.ordering.recovery import UNREACHABLE_CHECKS, create_core
-from orderwire.ordering.settings import OrderingSettings
+from orderwire.base import Send, ms
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
+from orderwire.messaging.causal.core.pdu import Lost, Multicast, Reachable, Restarted
+from orderwire.messaging.causal.core.recovery import UNREACHABLE_CHECKS, create_core
+from orderwire.messaging.causal.core.settings import OrderingSettings
 
 SETTINGS = OrderingSettings(members=2, recovery_ns=ms(500))
 

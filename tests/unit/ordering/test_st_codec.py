@@ -5,8 +5,8 @@ import random
 import msgspec
 import pytest
 
-from orderwire.kernel import Destinations, Instant, ProcessId, RemoteProtocolError, write_varint
-from orderwire.ordering.total.pdu import (
+from orderwire.base import Destinations, Instant, ProcessId, RemoteProtocolError, write_varint
+from orderwire.messaging.total.core.pdu import (
     Data,
     Epoch,
     Has,
@@ -20,7 +20,7 @@ from orderwire.ordering.total.pdu import (
     RstPak,
     Rtx,
 )
-from orderwire.ordering.total.st_codec import (
+from orderwire.messaging.total.core.st_codec import (
     FULL_EVERY,
     PLAIN_MEMBERS_MAX,
     HeaderLost,

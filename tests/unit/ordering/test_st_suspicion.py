@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
-from orderwire.kernel import Broadcast, Destinations, Effects, Indicate, Instant, ProcessId, ms
-from orderwire.ordering.pdu import Multicast
-from orderwire.ordering.total.pdu import Data, Nak, Pdu, Suspected, Turn
-from orderwire.ordering.total.settings import TotalSettings
-from orderwire.ordering.total.tachikawa_st import TachikawaST
+from orderwire.base import Broadcast, Destinations, Effects, Indicate, Instant, ProcessId, ms
+from orderwire.messaging.causal.core.pdu import Multicast
+from orderwire.messaging.total.core.pdu import Data, Nak, Pdu, Suspected, Turn
+from orderwire.messaging.total.core.settings import TotalSettings
+from orderwire.messaging.total.core.tachikawa_st import TachikawaST
 
 ZERO, ONE, TWO = map(ProcessId, range(3))
 SETTINGS = TotalSettings(

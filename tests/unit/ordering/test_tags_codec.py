@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.kernel import (
+from orderwire.base import (
     Effects,
     Instant,
     ProcessId,
@@ -16,11 +16,8 @@ from orderwire.kernel import (
     Send,
     destinations,
 )
-from orderwire.kernel.wire import encode_varint
-from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.ordering.pdu import Multicast
-from orderwire.ordering.wire import FRONT_BYTES, encode_head
-from orderwire.research.baselines.causal.tags_codec import (
+from orderwire.base.wire import encode_varint
+from orderwire.messaging.causal.baselines.tags_codec import (
     Entries,
     EntriesCodec,
     EntriesPdu,
@@ -35,6 +32,9 @@ from orderwire.research.baselines.causal.tags_codec import (
     turned_round,
     waits_for,
 )
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.pdu import Multicast
+from orderwire.messaging.causal.core.wire import FRONT_BYTES, encode_head
 
 ME = ProcessId(0)
 AGES = (1, 2, 100, 5_000, 70_000, 3_000_000, 20_000_000)

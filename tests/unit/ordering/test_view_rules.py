@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from orderwire.kernel import ProcessId
-from orderwire.ordering.total.pdu import ChangeView, Member
-from orderwire.ordering.total.view_rules import (
+from orderwire.base import ProcessId
+from orderwire.messaging.total.core.pdu import ChangeView, Member
+from orderwire.messaging.total.core.view_rules import (
     Entrant,
     RelayAt,
     StoredView,

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.kernel import RemoteProtocolError
-from orderwire.kernel.wire import encode_varint
-from orderwire.ordering.bursts import BURST_SAMPLES_MAX
-from orderwire.participant.envelopes import pack_envelopes, unpack_envelopes
-from orderwire.persistence.samples import Envelope
+from orderwire.base import RemoteProtocolError
+from orderwire.base.wire import encode_varint
+from orderwire.messaging.causal.core.bursts import BURST_SAMPLES_MAX
+from orderwire.messaging.envelopes import pack_envelopes, unpack_envelopes
+from orderwire.records.samples import Envelope
 
 DATA = st.lists(st.binary(max_size=70), min_size=1, max_size=40)
 

@@ -5,7 +5,7 @@ import threading
 import pytest
 from polling import DEADLINE_S
 
-from orderwire.participant.process.threads import DaemonExecutor, wait_for_calls
+from orderwire.messaging.process.threads import DaemonExecutor, wait_for_calls
 
 
 def test_calls_run_together_up_to_the_limit_and_threads_end_after_shutdown():

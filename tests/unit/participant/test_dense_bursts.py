@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from orderwire.aio.net.clock import GroupClock
-from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US
-from orderwire.ordering.pdu import Sent
-from orderwire.participant.bursts.sending import Coalescer, OutletState
+from orderwire.base import NS_PER_MS, NS_PER_S, NS_PER_US
+from orderwire.messaging.bursts.sending import Coalescer, OutletState
+from orderwire.messaging.causal.core.pdu import Sent
+from orderwire.net.clock import GroupClock
 
 
 class Carrier:

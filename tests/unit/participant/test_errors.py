@@ -22,8 +22,8 @@ from orderwire import (
     Topic,
     TotalGroupSettings,
 )
-from orderwire.aio.net.addresses import join_address
-from orderwire.aio.total.relay import ChannelRelay, RelaySettings
+from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
+from orderwire.net.addresses import join_address
 from orderwire.participant import DATA_BYTES_MAX
 
 pytestmark = pytest.mark.network

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orderwire import DeltaCausal, Fifo, LocalProtocolError, Order, Published, Unordered
-from orderwire.kernel import ms, us
-from orderwire.participant.lifetimes import delivered_within_ns, handed_over_within_ns
+from orderwire.base import ms, us
+from orderwire.messaging.lifetimes import delivered_within_ns, handed_over_within_ns
 
 OWN = Published(algorithm="rodrigues-deadline", lifetime_ms=250)
 

@@ -10,10 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orderwire import LocalProtocolError, SelectiveTotal, Trace
-from orderwire.aio.net.addresses import is_loopback
-from orderwire.kernel import ProcessId, RemoteProtocolError
-from orderwire.kernel.patterns import Pattern
-from orderwire.participant.control import (
+from orderwire.base import ProcessId, RemoteProtocolError
+from orderwire.base.patterns import Pattern
+from orderwire.messaging.control import (
     NUMBER_MAX,
     PROTOCOL_VERSION,
     TOPICS_MAX,
@@ -24,9 +23,10 @@ from orderwire.participant.control import (
     decode,
     encode,
 )
-from orderwire.participant.matching import Matching
-from orderwire.participant.members import GroupMembers
-from orderwire.participant.routing.outlet import Outlet
+from orderwire.messaging.matching import Matching
+from orderwire.messaging.members import GroupMembers
+from orderwire.messaging.routing.outlet import Outlet
+from orderwire.net.addresses import is_loopback
 from orderwire.trace import BackgroundSink, MemorySink
 
 NAMES = ("ana", "ben", "carl")
@@ -173,7 +173,7 @@ def test_all_total_order_subscriptions_are_resent_after_a_broken_stream() -> Non
 
 
 def test_the_readers_of_withdrawn_topics_are_kept_for_a_while(monkeypatch) -> None:
-    monkeypatch.setattr("orderwire.participant.routing.route_table.RETIRED_MAX", 100)
+    monkeypatch.setattr("orderwire.messaging.routing.route_table.RETIRED_MAX", 100)
     network = Network(2)
     ana, ben = network.members
     network.connect(0, 1)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import uvloop
 
-from orderwire.participant.flow import pace
+from orderwire.messaging.flow import pace
 
 
 @pytest.mark.parametrize(

@@ -18,10 +18,10 @@ from orderwire import (
     Topic,
     Unordered,
 )
-from orderwire.kernel.patterns import Pattern
-from orderwire.ordering.catalog import ALGORITHMS
-from orderwire.participant.domain import channel_number
-from orderwire.participant.qos import Order
+from orderwire.base.patterns import Pattern
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
+from orderwire.messaging.domain import channel_number
+from orderwire.messaging.qos import Order
 
 ANY = Unordered()
 

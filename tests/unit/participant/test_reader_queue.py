@@ -20,7 +20,7 @@ from orderwire import (
     Topic,
     Unordered,
 )
-from orderwire.aio.net.clock import GroupClock
+from orderwire.net.clock import GroupClock
 from orderwire.participant import DATA_BYTES_MAX
 
 pytestmark = pytest.mark.network

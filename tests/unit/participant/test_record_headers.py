@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from orderwire import Persistent
-from orderwire.persistence.records import HEADER, Cause, encode_header
-from orderwire.persistence.samples import Envelope, Kept
-from orderwire.recorder.stream import Buffer, Stream
+from orderwire.records.records import HEADER, Cause, encode_header
+from orderwire.records.samples import Envelope, Kept
+from orderwire.spool.stream import Buffer, Stream
 
 POSITIVE = st.integers(1, 2**63 - 1)
 SIGNED = st.integers(-(2**63), 2**63 - 1)

@@ -6,8 +6,8 @@ from random import Random
 import msgspec
 import pytest
 
-from orderwire.participant.replica import repeats
-from orderwire.participant.replica.repeats import HEADER, CommandId, CommandVerdict, Repeats, id_of
+from orderwire.messaging.replica import repeats
+from orderwire.messaging.replica.repeats import HEADER, CommandId, CommandVerdict, Repeats, id_of
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.kernel.patterns import Pattern
-from orderwire.participant.routing.topic_index import NameIndex, PatternIndex
+from orderwire.base.patterns import Pattern
+from orderwire.messaging.routing.topic_index import NameIndex, PatternIndex
 
 
 def texts(*levels):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from orderwire.aio.net.clock import GroupClock
-from orderwire.recorder.wall_time import PeerWall, WallTime
+from orderwire.net.clock import GroupClock
+from orderwire.spool.wall_time import PeerWall, WallTime
 
 NOW, DAY = 1_800_000_000 * 10**9, 86_400 * 10**9
 

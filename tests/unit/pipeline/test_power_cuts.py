@@ -12,8 +12,8 @@ from lake_filters import append
 from orderwire.pipeline import Lake, LakeError, repair, vacuum
 from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.storage.delta_log import log_file, logged_field
-from orderwire.web.tables import lakes
-from orderwire.web.tables.view import View
+from orderwire.server.console.tables import lakes
+from orderwire.server.console.tables.view import View
 
 BATCHES = 16
 """The checkpoints are at versions 4, 9 and 14."""

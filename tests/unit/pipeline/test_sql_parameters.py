@@ -5,9 +5,9 @@ import struct
 import pytest
 from mysql_mimic.types import ColumnType
 
-from orderwire.sql.errors import SqlError
-from orderwire.sql.limits import PREPARED_MAX
-from orderwire.sql.prepared import PreparedStatements
+from orderwire.server.sql.errors import SqlError
+from orderwire.server.sql.limits import PREPARED_MAX
+from orderwire.server.sql.prepared import PreparedStatements
 
 EXECUTE = struct.pack("<IBIB", 1, 0, 1, 0)
 

@@ -16,8 +16,8 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.maintenance.operations import optimize, repair
 from orderwire.pipeline.storage import statistics
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.web.tables import lakes
-from orderwire.web.tables.view import View
+from orderwire.server.console.tables import lakes
+from orderwire.server.console.tables.view import View
 
 
 @pytest.mark.parametrize("engines", [False, True])

@@ -54,7 +54,9 @@ def test_tasks_need_no_other_library():
     for encoding in ("avro", "cdr_bulk", "protobuf"):
         graph.remove_module(f"orderwire.pipeline.decoding.encodings.{encoding}")
     graph.remove_module("orderwire.pipeline.decoding.formats.debezium.avro")
-    graph.remove_module("orderwire.schemas.python_types.models")  # only for a program's own class
+    graph.remove_module(
+        "orderwire.records.schemas.python_types.models"
+    )  # only for a program's own class
     frames = "orderwire.pipeline.source.frames"  # they need an installation
     for module in (*graph.find_children(frames), frames):
         graph.remove_module(module)

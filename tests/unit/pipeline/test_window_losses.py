@@ -4,11 +4,11 @@ import pytest
 from msgspec.structs import replace
 from web_harness.fleet import status_records
 
-from orderwire.persistence.requests import UploadRequest
-from orderwire.persistence.status.fold import StatusFold
-from orderwire.persistence.status.gaps import window_losses
-from orderwire.persistence.status.records import RingStatus, encode_status
-from orderwire.persistence.status.topics import status_topic
+from orderwire.records.requests import UploadRequest
+from orderwire.records.status.fold import StatusFold
+from orderwire.records.status.gaps import window_losses
+from orderwire.records.status.records import RingStatus, encode_status
+from orderwire.records.status.topics import status_topic
 
 NOW_S = 1_800_000_000
 RING = RingStatus(("r1/camera",), size_bytes=0, bytes_max=1 << 20)

@@ -5,16 +5,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from orderwire.report.discovery_cost import hops_of, pairs_figure, traffic_figure
-from orderwire.report.discovery_figure import KnownPeers, discovery_figure, known_of
-from orderwire.report.style import save
-from orderwire.research.generators.discovery_synthetic import SyntheticDomain, synthetic_domain
-from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.pages.discovery_cost import hops_of, pairs_figure, traffic_figure
+from orderwire.audit.pages.discovery_figure import KnownPeers, discovery_figure, known_of
+from orderwire.audit.pages.style import save
 from orderwire.trace.discovery_events import SILENT, DiscoveryTimeline
 from orderwire.trace.events import NO_ORDER, DiscoveryRun, Event, RunSettings
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
+from orderwire_lab.generators.discovery_synthetic import SyntheticDomain, synthetic_domain
+from orderwire_lab.generators.synthetic import SyntheticSettings, synthetic_table
 
 MS = 1_000_000
 

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from matplotlib.figure import Figure
 
-from orderwire.report.order_figure import Handed, columns_of, order_figure
-from orderwire.report.style import save
+from orderwire.audit.pages.order_figure import Handed, columns_of, order_figure
+from orderwire.audit.pages.style import save
 
 
 @given(

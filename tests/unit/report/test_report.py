@@ -5,21 +5,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from orderwire.report.figures import (
+from orderwire.audit.pages.figures import (
     LatencyHistogram,
     control_bytes_figure,
     delay_figure,
     member_share_figure,
 )
-from orderwire.report.html import Headline, Section, Table, write_report
-from orderwire.report.space_time import (
+from orderwire.audit.pages.html import Headline, Section, Table, write_report
+from orderwire.audit.pages.space_time import (
     Inversion,
     MessageKey,
     causal_chain,
     clearest_inversion,
     space_time_figure,
 )
-from orderwire.report.style import save
+from orderwire.audit.pages.style import save
 from orderwire.trace.events import Event, EventKind
 
 MS = 1_000_000

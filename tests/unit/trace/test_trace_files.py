@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orderwire.kernel import LocalProtocolError
+from orderwire.base import LocalProtocolError
 from orderwire.trace import (
     Event,
     EventKind,

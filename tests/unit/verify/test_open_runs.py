@@ -6,13 +6,13 @@ from collections.abc import Iterable
 import msgspec
 import pytest
 
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.report import RunReport
+from orderwire.audit.verdict import Verdict
 from orderwire.trace.discovery_events import DiscoveryTimeline
 from orderwire.trace.events import NO_ORDER, DiscoveryRun, Event, EventKind, RunSettings
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.report import RunReport
-from orderwire.verify.verdict import Verdict
 
 S = 1_000_000_000
 RUN = RunSettings(algorithm="fifo", members=256, open=True)

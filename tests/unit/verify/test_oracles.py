@@ -5,25 +5,25 @@ from typing import Any
 import msgspec
 import pytest
 
-from orderwire.kernel import destinations
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.verdict import Verdict
+from orderwire.base import destinations
 from orderwire.trace.events import Event, EventKind, RunSettings
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.oracles.causal import (
+from orderwire_lab.oracles.causal import (
     check_causal_order,
     check_delta_causal_order,
     vector_clock,
 )
-from orderwire.verify.oracles.delta import (
+from orderwire_lab.oracles.delta import (
     check_liveness,
     check_no_duplicates,
     check_no_needless_waiting,
     needless_waits,
 )
-from orderwire.verify.oracles.fifo import check_fifo_order
-from orderwire.verify.oracles.history import History, rebuild
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.oracles.fifo import check_fifo_order
+from orderwire_lab.oracles.history import History, rebuild
 
 
 class Writer:

@@ -7,14 +7,14 @@ import pyarrow as pa
 import pytest
 from click.testing import CliRunner
 
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.streaming.audit import LiveRun
+from orderwire.audit.streaming.parts import pack, unpack
+from orderwire.audit.verdict import Verdict
+from orderwire.base import ms
 from orderwire.cli.audit import command
-from orderwire.kernel import ms
 from orderwire.trace import Event, EventKind, RunSettings, table_from_events, write_trace
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.streaming.audit import LiveRun
-from orderwire.verify.streaming.parts import pack, unpack
-from orderwire.verify.verdict import Verdict
 
 
 def trace(delivered_ms: int, own_lifetime_ns: int | None = None) -> pa.Table:

@@ -4,12 +4,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from orderwire.kernel import NS_PER_S
-from orderwire.research.generators.discovery_synthetic import SyntheticDomain, synthetic_domain
-from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
-from orderwire.verify.streaming import audit, discovery
-from orderwire.verify.streaming.audit import LiveRun
-from orderwire.verify.verdict import Verdict
+from orderwire.audit.streaming import audit, discovery
+from orderwire.audit.streaming.audit import LiveRun
+from orderwire.audit.verdict import Verdict
+from orderwire.base import NS_PER_S
+from orderwire_lab.generators.discovery_synthetic import SyntheticDomain, synthetic_domain
+from orderwire_lab.generators.synthetic import SyntheticSettings, synthetic_table
 
 ORDERED = synthetic_table(SyntheticSettings(events=600, members=4, fan_out=2))
 DISCOVERY = synthetic_domain(SyntheticDomain(participants=8, crash_ratio=0))

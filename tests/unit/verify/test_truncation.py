@@ -4,17 +4,17 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from orderwire.research.generators.discovery_synthetic import SyntheticDomain, synthetic_domain
-from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.research.generators.synthetic import (
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.streaming.audit import LiveRun
+from orderwire.audit.verdict import Verdict
+from orderwire_lab.generators.discovery_synthetic import SyntheticDomain, synthetic_domain
+from orderwire_lab.generators.group_synthetic import GroupTraceSettings, synthetic_group
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.streaming.audit import LiveRun
-from orderwire.verify.verdict import Verdict
 
 ALL_CUT = pc.field("position") > 10
 ONE_CUT = ALL_CUT | (pc.field("process") != 1)

@@ -5,13 +5,13 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.kernels.columns import columns_of
+from orderwire.audit.kernels.wellformed import Head, timelines
+from orderwire.audit.verdict import Verdict
 from orderwire.trace.events import Event, EventKind, RunSettings
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.kernels.columns import columns_of
-from orderwire.verify.kernels.wellformed import Head, timelines
-from orderwire.verify.verdict import Verdict
 
 SETTINGS = RunSettings(algorithm="fifo", members=2)
 Events = list[Event]

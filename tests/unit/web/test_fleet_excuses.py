@@ -4,13 +4,13 @@ import pytest
 from msgspec.structs import replace
 from web_harness.fleet import status_records
 
-from orderwire.persistence.enrolled import samples_topic
-from orderwire.persistence.status.fold import StatusFold
-from orderwire.persistence.status.records import Continuity, RunIdentity, encode_status
-from orderwire.persistence.status.topics import COMMON_TOPIC, status_topic
 from orderwire.pipeline.account.derive import derive
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
-from orderwire.web.fleet.roster import SourceRoster
+from orderwire.records.enrolled import samples_topic
+from orderwire.records.status.fold import StatusFold
+from orderwire.records.status.records import Continuity, RunIdentity, encode_status
+from orderwire.records.status.topics import COMMON_TOPIC, status_topic
+from orderwire.server.console.fleet.roster import SourceRoster
 
 NOW = 1_800_000_000_000
 MINUTE = 60_000

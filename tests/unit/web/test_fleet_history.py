@@ -2,11 +2,11 @@
 
 from lake_harness.restarts import Restarts
 
-from orderwire.persistence.status.fold import StatusFold
-from orderwire.persistence.status.records import encode_status
-from orderwire.persistence.status.topics import status_topic
-from orderwire.web.fleet.roster import SourceRoster
-from orderwire.web.fleet.sources import RunTotals, SourceSummary
+from orderwire.records.status.fold import StatusFold
+from orderwire.records.status.records import encode_status
+from orderwire.records.status.topics import status_topic
+from orderwire.server.console.fleet.roster import SourceRoster
+from orderwire.server.console.fleet.sources import RunTotals, SourceSummary
 
 TOPIC = status_topic("fleet/r1")
 ROBOT = Restarts("fleet/r1", "fleet")

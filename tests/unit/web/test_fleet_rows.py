@@ -3,13 +3,13 @@
 import pytest
 from web_harness.fleet import status_records
 
-from orderwire.persistence.status.clock import BrokerClock
-from orderwire.persistence.status.records import BacklogStatus, Continuity, Drop, encode_status
-from orderwire.persistence.status.topics import COMMON_TOPIC, status_topic
-from orderwire.web.fleet.metrics import fleet_families
-from orderwire.web.fleet.roster import FINISHED_MAX, UNSTABLE_MAX, SourceRoster
-from orderwire.web.fleet.sources import LOSSES_MAX
-from orderwire.web.polling import PollResult
+from orderwire.records.status.clock import BrokerClock
+from orderwire.records.status.records import BacklogStatus, Continuity, Drop, encode_status
+from orderwire.records.status.topics import COMMON_TOPIC, status_topic
+from orderwire.server.console.fleet.metrics import fleet_families
+from orderwire.server.console.fleet.roster import FINISHED_MAX, UNSTABLE_MAX, SourceRoster
+from orderwire.server.console.fleet.sources import LOSSES_MAX
+from orderwire.server.console.polling import PollResult
 
 NOW = 1_800_000_000_000
 YEAR_MS = 365 * 86_400_000

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from orderwire.kernel import LocalProtocolError
-from orderwire.web.gauges import state
-from orderwire.web.gauges.latest import IDLE_MS_MAX, Latest
-from orderwire.web.gauges.selection import GaugeSelection
-from orderwire.web.gauges.state import GaugePass, GaugeReading
-from orderwire.web.rows import Content
+from orderwire.base import LocalProtocolError
+from orderwire.server.console.gauges import state
+from orderwire.server.console.gauges.latest import IDLE_MS_MAX, Latest
+from orderwire.server.console.gauges.selection import GaugeSelection
+from orderwire.server.console.gauges.state import GaugePass, GaugeReading
+from orderwire.server.console.rows import Content
 
 NOW, MINUTE, DAY = 1_800_000_000_000, 60_000, 86_400_000
 FIXTURE = Path(__file__).with_name("fixtures") / "gauges_v1.json"

@@ -2,9 +2,9 @@
 
 import pytest
 
-from orderwire.kernel import LocalProtocolError
-from orderwire.web.numbers import ITEMS_MAX, number_at, numeric_fields, parse_path
-from orderwire.web.rows import Content
+from orderwire.base import LocalProtocolError
+from orderwire.server.console.numbers import ITEMS_MAX, number_at, numeric_fields, parse_path
+from orderwire.server.console.rows import Content
 
 
 @pytest.mark.parametrize(

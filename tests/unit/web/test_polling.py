@@ -4,7 +4,7 @@ import asyncio
 
 from virtual_loop import VirtualLoop
 
-from orderwire.web.polling import Poller, PollResult
+from orderwire.server.console.polling import Poller, PollResult
 
 
 class Clock:

@@ -12,8 +12,8 @@ from web_harness.lakes import times, write_tags
 
 from orderwire.pipeline.account.report import Gap, GapReport
 from orderwire.pipeline.errors import LakeError
-from orderwire.web.tables import gaps, lakes
-from orderwire.web.tables.view import View
+from orderwire.server.console.tables import gaps, lakes
+from orderwire.server.console.tables.view import View
 
 START, MINUTE, HOUR, DAY = 1_740_009_600_000, 60_000, 3_600_000, 86_400_000
 
@@ -90,8 +90,8 @@ def expected(readings, unknown, minutes):
 def test_random_readings_agree_with_a_model(
     tmp_path, read, account, monkeypatch, is_wide, sorted_bytes
 ):
-    monkeypatch.setattr("orderwire.web.tables.scans.SORTED_BYTES_MAX", sorted_bytes)
-    monkeypatch.setattr("orderwire.web.tables.scans._ONE_STEP_ROWS", sorted_bytes // 100)
+    monkeypatch.setattr("orderwire.server.console.tables.scans.SORTED_BYTES_MAX", sorted_bytes)
+    monkeypatch.setattr("orderwire.server.console.tables.scans._ONE_STEP_ROWS", sorted_bytes // 100)
     rng, minutes = random.Random(sorted_bytes), range(3, 2_998)
     others = [None, math.nan, -math.inf] if is_wide else [None, "ON", "OFF", b"\xff"]
     qualities = [None] if is_wide else [None, None, None, "replayed", "Bad"]

@@ -7,8 +7,8 @@ from deltalake import DeltaTable, WriterProperties, write_deltalake
 from web_harness.lakes import CLOCKS, delete_by_vector, tag_rows, write_tags
 
 from orderwire.pipeline.storage.reader import extremes
-from orderwire.web.tables import lakes, tags
-from orderwire.web.tables.view import View
+from orderwire.server.console.tables import lakes, tags
+from orderwire.server.console.tables.view import View
 
 
 @pytest.fixture

@@ -6,6 +6,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol, TypeAlias
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.time import earliest
 from orderwire.broker.compaction.job import Compaction
 from orderwire.broker.compaction.rewriting import Work
 from orderwire.broker.compaction.trimming import SegmentTrimming, is_trimmable
@@ -14,8 +16,6 @@ from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import ReplicaHost
 from orderwire.broker.replica_manager.replicas import Replicas
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.time import earliest
 
 _SYNC_POLL_NS = 10 * NS_PER_MS
 _PLANS_PER_WAKE = 100

@@ -10,7 +10,7 @@ from contextlib import suppress
 from hashlib import blake2s
 from threading import Event
 
-from orderwire.kernel.errors import RemoteProtocolError
+from orderwire.base.errors import RemoteProtocolError
 
 _FIRST_SLOTS = 1 << 16
 _OFFSETS_MAX = 1 << 29

@@ -22,6 +22,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.compaction.offset_map import BatchRecords, OffsetMap
 from orderwire.broker.log import PartitionLog
 from orderwire.broker.log.checking import checked
@@ -46,7 +47,6 @@ from orderwire.broker.wire.batch import (
 )
 from orderwire.broker.wire.compression import Compression, compress, decompress
 from orderwire.broker.wire.record_scan import NO_TIMESTAMP
-from orderwire.kernel.errors import RemoteProtocolError
 
 CHUNK_BYTES = 1 << 20
 """Read in one step, unless a single batch is larger."""

@@ -12,6 +12,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.consumer_groups.assignors import ASSIGNORS, Pool
 from orderwire.broker.consumer_groups.group_model import (
     CommittedOffset,
@@ -28,7 +29,6 @@ from orderwire.broker.consumer_groups.group_model import (
 )
 from orderwire.broker.metadata.topics import TopicStore
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, Instant
 
 JOIN_EPOCH = 0
 AWAY_EPOCH = -2

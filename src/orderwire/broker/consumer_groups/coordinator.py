@@ -13,6 +13,7 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.consumer_groups.consumer_group import JOIN_EPOCH, Match
 from orderwire.broker.consumer_groups.group import ClassicGroup
 from orderwire.broker.consumer_groups.group_model import (
@@ -49,7 +50,6 @@ from orderwire.broker.log import MemoryStorage
 from orderwire.broker.metadata.topics import KafkaTopic, TopicSettings, TopicStore
 from orderwire.broker.retention_clock import RetentionClock
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, Instant
 
 TopicPartition = tuple[str, int]
 Group = ClassicGroup | MigratingGroup

@@ -7,6 +7,7 @@ sync that has to wait keeps its token; the effects of a later call answer it.
 from collections.abc import Iterable
 from random import Random
 
+from orderwire.base import Instant
 from orderwire.broker.consumer_groups.group_member import GroupMember
 from orderwire.broker.consumer_groups.group_model import (
     CommittedOffset,
@@ -24,7 +25,6 @@ from orderwire.broker.consumer_groups.group_model import (
     SyncResult,
 )
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import Instant
 
 
 class ClassicGroup:

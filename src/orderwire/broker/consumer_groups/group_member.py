@@ -1,7 +1,7 @@
 """One member of a classic consumer group."""
 
+from orderwire.base import Instant
 from orderwire.broker.consumer_groups.group_model import JoinGroup, MemberRecord
-from orderwire.kernel import Instant
 
 
 class GroupMember:

@@ -6,8 +6,8 @@ from typing import ClassVar, TypeAlias
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 NAME_BYTES_MAX = 32_767
 """The longest string that older versions of ListGroups and DescribeGroups can return."""

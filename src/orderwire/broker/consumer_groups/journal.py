@@ -7,10 +7,10 @@ truncated, as a write that was never acknowledged.
 
 import msgspec
 
+from orderwire.base.errors import OrderwireError
 from orderwire.broker.consumer_groups.group_model import DurableRecord
 from orderwire.broker.log.frames import read_frames
 from orderwire.broker.log.storage import Storage
-from orderwire.kernel.errors import OrderwireError
 
 _SNAPSHOT = "groups.snapshot"
 

@@ -10,6 +10,7 @@ from struct import Struct
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, Instant, RemoteProtocolError
 from orderwire.broker.consumer_groups.group_model import (
     CommittedOffset,
     DurableRecord,
@@ -19,7 +20,6 @@ from orderwire.broker.consumer_groups.group_model import (
 )
 from orderwire.broker.wire.records import KafkaRecord
 from orderwire.kafka.codec import read_string, read_uvarint, uvarint
-from orderwire.kernel import NS_PER_MS, Instant, RemoteProtocolError
 
 _OFFSET_KEY = b"\x00\x01"
 _GROUP_KEY = b"\x00\x02"

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
+from orderwire.base import Instant, RemoteProtocolError
 from orderwire.broker.consumer_groups.consumer_group import ConsumerGroup
 from orderwire.broker.consumer_groups.group import ClassicGroup
 from orderwire.broker.consumer_groups.group_model import (
@@ -38,7 +39,6 @@ from orderwire.kafka.generated.consumer_protocol import (
     encode_consumer_protocol_assignment,
     encode_consumer_protocol_subscription,
 )
-from orderwire.kernel import Instant, RemoteProtocolError
 
 _VERSION_0 = bytes(2)
 _VERSION_MAX = 3

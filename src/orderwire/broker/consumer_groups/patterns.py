@@ -4,8 +4,8 @@ from typing import Any
 
 import re2  # type: ignore[import-untyped]
 
+from orderwire.base.caches import remember
 from orderwire.broker.metadata.topics import TopicStore
-from orderwire.kernel.caches import remember
 
 PATTERN_CHARACTERS_MAX = 8_192
 _INSTRUCTIONS_MAX = 10_000

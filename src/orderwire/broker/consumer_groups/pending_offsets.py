@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable, Iterator
 
+from orderwire.base import NS_PER_S, Instant
 from orderwire.broker.consumer_groups.group_model import (
     GroupEffects,
     OffsetRecord,
@@ -11,7 +12,6 @@ from orderwire.broker.consumer_groups.group_model import (
     ProducerRecord,
 )
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_S, Instant
 
 PRODUCER_RETENTION_NS = 86_400 * NS_PER_S
 """How long a producer's epochs are remembered after they last changed."""

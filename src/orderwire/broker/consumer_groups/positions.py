@@ -1,15 +1,15 @@
 """Recognises the offsets of a persistent reader's `Position`, which never expire.
 
 A reader cannot distinguish an expired position from a new one, and would deliver the whole topic
-again. Every release has marked its commits with the metadata of `persistence/marks.py`.
+again. Every release has marked its commits with the metadata of `records/marks.py`.
 """
 
 import re
 
 from msgspec.structs import replace
 
+from orderwire.base import Instant
 from orderwire.broker.consumer_groups.group_model import CommittedOffset
-from orderwire.kernel import Instant
 
 _POSITION = re.compile(r"orderwire\d+ ")
 _PAGE = "orderwire-marks "

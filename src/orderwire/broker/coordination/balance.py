@@ -4,10 +4,10 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterable
 from itertools import pairwise, permutations
 
+from orderwire.base import OrderwireError
 from orderwire.broker.metadata.racks import Racks, next_replica
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import OrderwireError
 
 Key = tuple[str, int]
 """A topic's name and a partition."""

@@ -8,10 +8,10 @@ zxid, it therefore stays behind in a restored ensemble, however much other clien
 
 import msgspec
 
+from orderwire.base import OrderwireError
+from orderwire.base.parsing import UNREADABLE
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId, Loss, PartitionView
-from orderwire.kernel import OrderwireError
-from orderwire.kernel.parsing import UNREADABLE
 
 RECORD_FILE = "cluster.json"
 RECORD_VERSION = 2

@@ -12,10 +12,10 @@ from typing import TypeVar
 
 import msgspec
 
+from orderwire.base import parsed
+from orderwire.base.znodes import Malformed
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId, Loss, Move
-from orderwire.kernel import parsed
-from orderwire.kernel.znodes import Malformed
 
 ROOT = "/orderwire"
 BROKERS = f"{ROOT}/brokers"

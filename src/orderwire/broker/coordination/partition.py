@@ -8,6 +8,7 @@ therefore form a consistent snapshot, unless `original` or the ISR has a later e
 
 import msgspec
 
+from orderwire.base.znodes import CheckVersion, Create, Delete, Operation, Set, Znode
 from orderwire.broker.coordination.layout import (
     NO_SYNC,
     IsrData,
@@ -25,7 +26,6 @@ from orderwire.broker.coordination.layout import (
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import ChangeIsr, RecordLoss, Replace, SetSync, SwitchIsr
 from orderwire.broker.replication.view import BrokerId, Loss, Move, PartitionView, with_loss
-from orderwire.kernel.znodes import CheckVersion, Create, Delete, Operation, Set, Znode
 
 
 class Seen(msgspec.Struct, frozen=True):

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
+from orderwire.base import OrderwireError, RemoteProtocolError
 from orderwire.broker.coordination.directory import PartitionState
 from orderwire.broker.log import LogDamaged, Storage
 from orderwire.broker.log.compaction_state import COMPACTION
@@ -16,7 +17,6 @@ from orderwire.broker.replication.lanes.cuts import CUTS
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId, Loss
 from orderwire.broker.wire.batch import HEADER_BYTES, BatchHeader, read_header
-from orderwire.kernel import OrderwireError, RemoteProtocolError
 
 EPOCH_GAP = 100
 """Epochs skipped by a recovery: clients may have seen elections that reached no disk."""

@@ -2,11 +2,11 @@
 
 from contextlib import suppress
 
+from orderwire.base.time import NS_PER_MS, UNSET_BEFORE_NS
 from orderwire.broker.log.file import DiskFile
 from orderwire.broker.log.model import LogConfig
 from orderwire.broker.log.segment import Segment
 from orderwire.broker.log.storage import StorageError
-from orderwire.kernel.time import NS_PER_MS, UNSET_BEFORE_NS
 
 
 def load_arrival(segment: Segment, now_ms: int, config: LogConfig) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
 
-from orderwire.kernel.open_files import limit
+from orderwire.base.open_files import limit
 
 _OTHER_USES = 48
 """The event loop, listeners, links between brokers, ZooKeeper, temporary files and the spares."""

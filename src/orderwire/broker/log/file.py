@@ -9,13 +9,13 @@ from pathlib import Path
 from threading import Event
 from typing import TypeVar
 
+from orderwire.base.files import make_directories, replacing, sync_data, sync_directory
 from orderwire.broker.log import descriptors
 from orderwire.broker.log.descriptors import Descriptor, cached
 from orderwire.broker.log.segment import INDEX
 from orderwire.broker.log.space import NO_SPACE, PARTITION_BYTES, DiskSpace
 from orderwire.broker.log.storage import LogFile, StorageError, StorageFull
 from orderwire.kafka.parts import Buffer, FileSlice, Part
-from orderwire.kernel.files import make_directories, replacing, sync_data, sync_directory
 
 T = TypeVar("T")
 

@@ -2,10 +2,10 @@
 
 import msgspec
 
+from orderwire.base.errors import LocalProtocolError
 from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.wire.compression import Compression
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel.errors import LocalProtocolError
 
 DAMAGED = "damaged"
 """The file that records the corruption found in the log."""

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
 
+from orderwire.base.errors import LocalProtocolError
 from orderwire.broker.log.admission import Admitted, admit
 from orderwire.broker.log.arrival import store_arrival
 from orderwire.broker.log.checking import (
@@ -71,7 +72,6 @@ from orderwire.broker.log.transactions import Aborted
 from orderwire.broker.wire.batch import HEADER_BYTES, PLACE, BatchHeader, read_header, walk
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer, FileSlice, Part
-from orderwire.kernel.errors import LocalProtocolError
 
 _place = PLACE.pack_into
 _SKIPPED_BATCHES_MAX = 1_000

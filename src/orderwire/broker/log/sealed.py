@@ -6,7 +6,7 @@ from typing import TypeVar
 import msgspec
 from crc32c import crc32c
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
 
 T = TypeVar("T", bound=msgspec.Struct)
 _DECODING = Lock()

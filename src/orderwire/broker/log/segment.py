@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import suppress
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.log.empty import is_compacted, is_empty
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.index import SparseIndex
@@ -21,7 +22,6 @@ from orderwire.broker.wire.batch import (
     crc_matches,
 )
 from orderwire.broker.wire.records import records_of_batch
-from orderwire.kernel.errors import RemoteProtocolError
 
 LOG = ".log"
 INDEX = ".index"

@@ -6,8 +6,8 @@ what was not synced).  Failures are raised as StorageError, never as OSError.
 
 from typing import Protocol
 
+from orderwire.base.errors import OrderwireError
 from orderwire.kafka.parts import Buffer, Part
-from orderwire.kernel.errors import OrderwireError
 
 
 class StorageError(OrderwireError):

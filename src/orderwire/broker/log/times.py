@@ -2,13 +2,13 @@
 
 from bisect import bisect_left
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.log.index import SparseIndex
 from orderwire.broker.log.model import TimedOffset
 from orderwire.broker.log.segment import Segment
 from orderwire.broker.wire.batch import BatchHeader
 from orderwire.broker.wire.records import records_of_batch
-from orderwire.kernel.errors import RemoteProtocolError
 
 
 def find_time(

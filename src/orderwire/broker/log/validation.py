@@ -4,6 +4,7 @@ from struct import pack_into
 
 from crc32c import crc32c
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.log.empty import is_compacted
 from orderwire.broker.log.model import UNLIMITED, LogConfig, Refused
 from orderwire.broker.wire.batch import (
@@ -27,7 +28,6 @@ from orderwire.broker.wire.compression import (
 from orderwire.broker.wire.record_scan import NO_TIMESTAMP, record_heads, timestamp_range
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel.errors import RemoteProtocolError
 
 _CRC_AT = CRC_FROM - 4
 _FLAGS_AT = CRC_FROM + 1

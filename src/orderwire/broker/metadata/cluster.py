@@ -11,6 +11,7 @@ from zlib import crc32
 
 import msgspec
 
+from orderwire.base import Instant
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.racks import Racks, alternated, next_replica
 from orderwire.broker.metadata.topic_config import Refusal
@@ -18,7 +19,6 @@ from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import Effect
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import Instant
 
 Done: TypeAlias = Callable[[Refusal | None], None]
 """Called once, with None on success."""

@@ -9,6 +9,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from orderwire.base import Instant, OrderwireError, parsed
 from orderwire.broker.log.storage import Storage, StorageError
 from orderwire.broker.metadata.topic_config import (
     INT64_MAX,
@@ -22,7 +23,6 @@ from orderwire.broker.metadata.topic_config import (
     parse_configs,
 )
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import Instant, OrderwireError, parsed
 
 DYNAMIC_FILE = "dynamic.json"
 DOCUMENT_BYTES_MAX = 512 << 10

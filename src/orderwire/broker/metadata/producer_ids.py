@@ -5,10 +5,10 @@ from random import Random
 
 import msgspec
 
+from orderwire.base.errors import OrderwireError
+from orderwire.base.parsing import UNREADABLE
 from orderwire.broker.log.storage import Storage
 from orderwire.broker.metadata import checked_json
-from orderwire.kernel.errors import OrderwireError
-from orderwire.kernel.parsing import UNREADABLE
 
 _FILE = "broker.json"
 _VERSION = 1

@@ -10,6 +10,8 @@ from typing import Any
 
 import msgspec
 
+from orderwire.base.errors import OrderwireError
+from orderwire.base.parsing import UNREADABLE
 from orderwire.broker.log.space import DiskSpace
 from orderwire.broker.log.storage import Storage
 from orderwire.broker.metadata import checked_json
@@ -23,8 +25,6 @@ from orderwire.broker.metadata.topic_config import (
 )
 from orderwire.broker.replication.view import Move
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel.errors import OrderwireError
-from orderwire.kernel.parsing import UNREADABLE
 
 TOPIC_NAME_CHARACTERS_MAX = 249
 _NAME = re.compile(r"[a-zA-Z0-9._-]+")

@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
 from orderwire.broker.log import LogDamaged, Refused, StorageFull
 from orderwire.broker.log.holes import Hole, clipped
 from orderwire.broker.metadata.topics import KafkaTopic
@@ -23,7 +24,6 @@ from orderwire.broker.repair.ranges import NOT_NOW, RangeFetch, read_range
 from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.broker.replica_manager.unclean_election import has_later_quarantined_log
 from orderwire.broker.standalone_logs import StandaloneLogs
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 _FIRST_RETRY_NS = 50 * NS_PER_MS
 _RETRY_NS = NS_PER_S

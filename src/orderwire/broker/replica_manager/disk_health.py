@@ -10,10 +10,10 @@ election. Decision 0147.
 from collections.abc import Mapping
 from enum import StrEnum
 
+from orderwire.base import NS_PER_S, Instant
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.ports import LocalReplicas, PartitionLookup
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.kernel import NS_PER_S, Instant
 
 FULL_GRACE_NS = 2 * NS_PER_S
 """A full broker keeps leading this long. Its last records are committed meanwhile, and brokers

@@ -12,12 +12,12 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
 
+from orderwire.base import NS_PER_S, Instant
+from orderwire.base.caches import trim
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Cluster, Question
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_S, Instant
-from orderwire.kernel.caches import trim
 
 RANKS_MAX = 200_000
 """Pairs of topic and client that a broker remembers; the least recently used is dropped."""

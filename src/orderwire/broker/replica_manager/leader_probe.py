@@ -10,11 +10,11 @@ from collections.abc import Callable
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Cluster, Question
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, Instant
 
 HEAR_NS = 100 * NS_PER_MS
 """The timeout of a probe."""

@@ -17,6 +17,9 @@ from functools import partial
 from struct import Struct
 from typing import Protocol, TypeAlias
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.errors import RemoteProtocolError
+from orderwire.base.time import earliest
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Question
 from orderwire.broker.partitions import Partition
@@ -25,9 +28,6 @@ from orderwire.broker.replica_manager.disk_health import DiskHealth
 from orderwire.broker.replication.effects import ChangeIsr, Elect
 from orderwire.broker.replication.settings import Coordination
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.errors import RemoteProtocolError
-from orderwire.kernel.time import earliest
 
 RENEW_NS = 500 * NS_PER_MS
 LEASE_NS = 2_000 * NS_PER_MS

@@ -9,6 +9,7 @@ from collections import Counter
 from contextlib import suppress
 from functools import partial
 
+from orderwire.base import Instant
 from orderwire.broker.log import BesideDamaged, LogDamaged, Refused, StorageError
 from orderwire.broker.partitions import Partition
 from orderwire.broker.ports import (
@@ -16,7 +17,6 @@ from orderwire.broker.ports import (
     PartitionOwner,
 )
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import Instant
 
 _GONE = Refused(
     ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "this replica is corrupt and is being rebuilt"

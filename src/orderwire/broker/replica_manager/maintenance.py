@@ -11,6 +11,7 @@ from typing import Protocol
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
 from orderwire.broker.coordination.reassignment import finish_moves, may_finish
 from orderwire.broker.metadata.cluster import eligible_brokers
 from orderwire.broker.metadata.racks import Racks, free_brokers, next_replica
@@ -25,7 +26,6 @@ from orderwire.broker.replica_manager.disk_health import DiskHealth
 from orderwire.broker.replica_manager.peer_queries import Questions
 from orderwire.broker.replica_manager.unclean_election import put_in_place
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 SETTLE_NS = NS_PER_S
 """The delay between a change of brokers or topics and the check that it triggers."""

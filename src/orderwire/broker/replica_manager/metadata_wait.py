@@ -13,6 +13,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
 from orderwire.broker.metadata.topics import KafkaTopic, TopicStore
 from orderwire.broker.ports import (
     ClusterAccess,
@@ -21,7 +22,6 @@ from orderwire.broker.ports import (
 from orderwire.broker.replica_manager.leader_probe import HEAR_NS, Hearing
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 HOLD_NS = NS_PER_S
 """The longest wait for ZooKeeper, and for a leader. The wait for a leader counts from when the

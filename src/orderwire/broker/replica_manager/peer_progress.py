@@ -6,12 +6,12 @@ broker keeps acknowledging others. Removing it from the ISR would only add to it
 
 import msgspec
 
+from orderwire.base import Instant
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replication.active.messages import Done
 from orderwire.broker.replication.lanes.messages import LaneDone
 from orderwire.broker.replication.standby.messages import Stored
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import Instant
 
 _ACKNOWLEDGEMENTS = (Stored, Done, LaneDone)
 """These wait for the sender's disk, so they stop when the disk does."""

@@ -3,6 +3,7 @@
 import heapq
 from typing import Protocol
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Question, Told
 from orderwire.broker.partitions import Partition
@@ -14,7 +15,6 @@ from orderwire.broker.replica_manager.lane_ranks import LaneRanks
 from orderwire.broker.replica_manager.metadata_wait import Named, Settling
 from orderwire.broker.replica_manager.unclean_election import log_state
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 ASK_AGAIN_NS = 25 * NS_PER_MS
 """The retry interval for a member that has not confirmed a new log start offset."""

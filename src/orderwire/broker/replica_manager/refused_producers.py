@@ -9,9 +9,9 @@ first is stored too, and that batch would be lost.
 from struct import Struct
 from typing import TypeAlias
 
+from orderwire.base import NS_PER_S, Instant
 from orderwire.broker.log import PartitionLog
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import NS_PER_S, Instant
 
 REFUSED_MAX = 10_000
 """The most producers that are remembered. The oldest is dropped first."""

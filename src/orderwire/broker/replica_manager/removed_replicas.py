@@ -3,11 +3,11 @@
 from functools import partial
 from typing import Protocol
 
+from orderwire.base import Instant
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.ports import LocalReplicas, ReplicaHost
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import Instant
 
 _MOVED = Refused(
     ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "the partition has moved to other brokers"

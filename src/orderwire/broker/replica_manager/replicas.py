@@ -13,6 +13,8 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.time import earliest
 from orderwire.broker.log import LogAppended, LogConfig, LogDamaged, Refused, StorageFull
 from orderwire.broker.metadata.cluster import Cluster, Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
@@ -64,8 +66,6 @@ from orderwire.broker.replication.settings import (
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.time import earliest
 
 _NO_VALUE = 0
 ELECTIONS_MAX = 100

@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
 from orderwire.broker.log import PartitionLog, Refused, StorageError
 from orderwire.broker.metadata.cluster import Cluster, Question
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replica_manager.disk_health import DiskHealth
 from orderwire.broker.replication.effects import Resign
 from orderwire.broker.replication.view import PartitionView
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 LEADERLESS_NS = 5 * NS_PER_S
 """An in-sync replica reopens if the others have elected no leader in this time."""

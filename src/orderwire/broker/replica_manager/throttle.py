@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
 from orderwire.broker.metadata.topic_config import list_items
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.partitions import Partition
@@ -17,7 +18,6 @@ from orderwire.broker.replication.lanes.messages import LaneFetch
 from orderwire.broker.replication.settings import THROTTLED_BYTES
 from orderwire.broker.replication.standby.messages import Stored
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 Deliver = Callable[[Instant], None]
 _REQUESTS = (Stored, RejoinFetch, LaneFetch)

@@ -8,6 +8,8 @@ from collections.abc import Callable
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
+from orderwire.base.time import earliest
 from orderwire.broker.log import PartitionLog
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.effects import (
@@ -21,8 +23,6 @@ from orderwire.broker.replication.effects import (
     SwitchIsr,
 )
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
-from orderwire.kernel.time import earliest
 
 PRECEDENCE_NS = 250 * NS_PER_MS
 """How long replicas leave an election to the preferred leader, if it is connected and in sync."""

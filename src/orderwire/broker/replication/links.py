@@ -2,9 +2,9 @@
 
 import msgspec
 
+from orderwire.base import Instant
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import Instant
 
 
 class ReplicaHello(msgspec.Struct, frozen=True, array_like=True, tag="hello", gc=False):

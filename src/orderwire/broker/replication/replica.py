@@ -2,12 +2,12 @@
 
 from typing import Any, Protocol
 
+from orderwire.base import Instant
 from orderwire.broker.log import PartitionLog, StorageError
 from orderwire.broker.replication.effects import Effects
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import Instant
 
 MARKER_CONNECTION = -1
 """Passed to `produce` as the connection of transaction markers, which no client may write."""

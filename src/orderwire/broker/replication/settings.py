@@ -4,8 +4,8 @@ from enum import Enum
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.broker.flush import Flush
-from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 THROTTLED_BYTES = 128 << 10
 """Small messages keep throttled traffic close to its rate."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 
+from orderwire.base import Instant
 from orderwire.broker.replies import Outcome, Reply, Request
 from orderwire.broker.requests import (
     access,
@@ -22,7 +23,6 @@ from orderwire.broker.requests.admin import client_quotas, log_dirs, topic_parti
 from orderwire.broker.requests.cluster import unsupported_version
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.apis import ApiKey
-from orderwire.kernel import Instant
 
 __all__ = ["HANDLERS", "Handler", "unsupported_version"]
 

@@ -2,6 +2,8 @@
 
 from functools import partial
 
+from orderwire.base import Instant
+from orderwire.base.errors import LocalProtocolError
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.replies import NS_PER_FAILED_LOGIN, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
@@ -51,8 +53,6 @@ from orderwire.kafka.generated.describe_user_scram_credentials import (
 )
 from orderwire.kafka.generated.sasl_authenticate import SaslAuthenticateResponse
 from orderwire.kafka.generated.sasl_handshake import SaslHandshakeResponse
-from orderwire.kernel import Instant
-from orderwire.kernel.errors import LocalProtocolError
 
 _WAIT_MS = 30_000
 _NO_GUARD = Refusal(ErrorCode.SECURITY_DISABLED, "ACLs need a broker started with --authorize")

@@ -7,6 +7,7 @@ from zlib import crc32
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
 from orderwire.broker.metadata.cluster import Done, eligible_brokers, placed
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import INTERNAL_CONFIGS, INTERNAL_TOPICS, KafkaTopic
@@ -14,7 +15,6 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 _WAIT_MAX_NS = 60 * NS_PER_S
 _AWAITED_PARTITIONS_MAX = 128

@@ -6,6 +6,8 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
+from orderwire.base import NS_PER_S, Instant
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.metadata.cluster import (
     GROUPS_TOPIC,
     BrokerAddress,
@@ -60,8 +62,6 @@ from orderwire.kafka.generated.metadata import (
     MetadataResponsePartition,
     MetadataResponseTopic,
 )
-from orderwire.kernel import NS_PER_S, Instant
-from orderwire.kernel.errors import RemoteProtocolError
 
 _Described: TypeAlias = Callable[[KafkaTopic], MetadataResponseTopic]
 

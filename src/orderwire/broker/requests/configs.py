@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from orderwire.base import Instant
 from orderwire.broker.log import StorageFull
 from orderwire.broker.metadata.dynamic_config import ALL_BROKERS, BROKER_KEYS, Document
 from orderwire.broker.metadata.topic_config import (
@@ -47,7 +48,6 @@ from orderwire.kafka.generated.list_config_resources import (
     ConfigResource,
     ListConfigResourcesResponse,
 )
-from orderwire.kernel import Instant
 
 ALTER_WAIT_MS = 30_000
 

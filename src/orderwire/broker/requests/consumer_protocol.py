@@ -1,5 +1,6 @@
 """ConsumerGroupHeartbeat and ConsumerGroupDescribe: groups with `group.protocol=consumer`."""
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.consumer_groups.assignors import ASSIGNORS
 from orderwire.broker.consumer_groups.consumer_group import AWAY_EPOCH, JOIN_EPOCH
 from orderwire.broker.consumer_groups.group_model import (
@@ -21,7 +22,6 @@ from orderwire.kafka.generated.consumer_group_heartbeat import (
     ConsumerGroupHeartbeatResponse,
     TopicPartitions,
 )
-from orderwire.kernel import NS_PER_MS, Instant
 
 
 def consumer_group_heartbeat(

@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from orderwire.base import Instant
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
@@ -18,7 +19,6 @@ from orderwire.kafka.generated.elect_leaders import (
     PartitionResult,
     ReplicaElectionResult,
 )
-from orderwire.kernel import Instant
 
 _PREFERRED = 0
 _UNCLEAN = 1

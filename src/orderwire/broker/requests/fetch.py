@@ -5,6 +5,8 @@ Fetch sessions are not supported. Every response has session id 0, so clients se
 
 from msgspec.structs import replace
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.log import LogDamaged, PartitionLog, Refused, StorageError
 from orderwire.broker.partitions import Partition
 from orderwire.broker.repair.reading import committed_end, committed_limit, has_doubts
@@ -24,8 +26,6 @@ from orderwire.kafka.generated.fetch import (
     encode_fetch_response_parts,
 )
 from orderwire.kafka.parts import Part
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.errors import RemoteProtocolError
 
 CHECKED_BATCHES_MAX = 16_384
 """A response takes no further partition after this many batches, each of which is verified."""

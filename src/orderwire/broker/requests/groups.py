@@ -6,6 +6,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.consumer_groups.coordinator import TOO_MANY_GROUPS, GroupDescription
 from orderwire.broker.consumer_groups.group_model import (
     CommittedOffset,
@@ -62,7 +63,6 @@ from orderwire.kafka.generated.txn_offset_commit import (
     TxnOffsetCommitResponsePartition,
     TxnOffsetCommitResponseTopic,
 )
-from orderwire.kernel import NS_PER_MS, Instant
 
 _NO_OFFSET = -1
 _LATEST_NS = (1 << 63) - 1

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from orderwire.base import Instant
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replica_manager.lane_ranks import client_key
 from orderwire.broker.replica_manager.metadata_wait import Named, has_lanes
@@ -11,7 +12,6 @@ from orderwire.broker.requests import HANDLERS
 from orderwire.broker.requests.naming import named
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.apis import ApiKey
-from orderwire.kernel import Instant
 
 
 class _Held:

@@ -1,7 +1,7 @@
 """Names a log's lost offsets in ListOffsets, since a consumer cannot see those that it skips.
 
 The timestamp's highest byte selects the query, and the rest is an offset. Such times lie over
-200 million years ahead. The client is `persistence/lost_offsets.py`.
+200 million years ahead. The client is `records/lost_offsets.py`.
 """
 
 from orderwire.broker.log.holes import Holes

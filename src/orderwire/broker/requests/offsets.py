@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.log import LogDamaged, Refused, TimedOffset
 from orderwire.broker.metadata.cluster import Done, Question
 from orderwire.broker.metadata.topic_config import Refusal
@@ -31,7 +32,6 @@ from orderwire.kafka.generated.offset_for_leader_epoch import (
     OffsetForLeaderEpochResponse,
     OffsetForLeaderTopicResult,
 )
-from orderwire.kernel import NS_PER_MS, Instant
 
 _DELETION_WAIT_MS = 20_000
 _NOT_AUTHORIZED = ErrorCode.TOPIC_AUTHORIZATION_FAILED

@@ -6,6 +6,8 @@ belongs in `produce` and in `fast_path_partition`, which decides whether a reque
 
 from functools import partial
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.log import LogAppended, Refused, StorageError
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import INTERNAL_TOPICS
@@ -52,8 +54,6 @@ from orderwire.kafka.generated.produce import (
     TopicProduceResponse,
 )
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.errors import RemoteProtocolError
 
 _ACKS = (-1, 0, 1)
 _TOO_EARLY = Refused(

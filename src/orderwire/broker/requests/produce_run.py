@@ -3,6 +3,7 @@
 import msgspec
 from crc32c import crc32c
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.log import Admitted, Batch, ProducerBatch, Refused, Sequenced, StorageError
 from orderwire.broker.log.validation import Validator, set_max_timestamp
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
@@ -21,7 +22,6 @@ from orderwire.broker.wire.batch import (
 )
 from orderwire.broker.wire.produce_run import ProduceShape
 from orderwire.broker.wire.single_produce import NO_TAGS
-from orderwire.kernel import NS_PER_MS, Instant
 
 _FRAME_OVERHEAD = 4
 _REFUSED_ATTRIBUTES = CONTROL | TRANSACTIONAL

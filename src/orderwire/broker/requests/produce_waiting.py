@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.log import LogAppended, Refused, StorageError
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import RETRY_DELAY_NS, Reply, Request, framed, reply
@@ -17,7 +18,6 @@ from orderwire.kafka.generated.produce import (
     TopicProduceResponse,
 )
 from orderwire.kafka.parts import Buffer, Part
-from orderwire.kernel import NS_PER_MS, Instant
 
 _CONTENT_ERRORS = frozenset(
     {

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from functools import partial
 
+from orderwire.base import Instant
 from orderwire.broker.coordination.reassignment import start_moves, target_error
 from orderwire.broker.metadata.cluster import Done, eligible_brokers
 from orderwire.broker.metadata.topic_config import Refusal
@@ -22,7 +23,6 @@ from orderwire.kafka.generated.list_partition_reassignments import (
     OngoingPartitionReassignment,
     OngoingTopicReassignment,
 )
-from orderwire.kernel import Instant
 
 _ATTEMPTS_MAX = 8
 """Attempts to change a topic that other brokers are changing too."""

@@ -5,13 +5,13 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
+from orderwire.base import Instant, RemoteProtocolError
 from orderwire.broker.log import LogConfig, Refused
 from orderwire.broker.log.validation import Recompressor, needs_recompression
 from orderwire.broker.replies import Outcome, Reply, Request
 from orderwire.broker.requests.verification import detached
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.generated.produce import TopicProduceData
-from orderwire.kernel import Instant, RemoteProtocolError
 
 Refusals: TypeAlias = Mapping[tuple[str, int], Refused]
 """The partitions whose records could not be converted, by topic name and index."""

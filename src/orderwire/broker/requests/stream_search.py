@@ -9,6 +9,9 @@ import re
 
 from msgspec.structs import replace
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
+from orderwire.base.caches import remember
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.log.empty import SPAN_MAX, empty_batch
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import Outcome, Reply, Request
@@ -21,9 +24,6 @@ from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.fetch import FetchPartition, PartitionData
 from orderwire.kafka.parts import FileSlice
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
-from orderwire.kernel.caches import remember
-from orderwire.kernel.errors import RemoteProtocolError
 
 STEP_BYTES = 2 << 20
 """The most bytes that one step reads. Other requests are served between the steps."""

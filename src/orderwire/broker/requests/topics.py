@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from orderwire.base import Instant
 from orderwire.broker.log import StorageFull
 from orderwire.broker.metadata.topic_config import TOPIC_KEYS, Refusal
 from orderwire.broker.metadata.topics import KafkaTopic
@@ -39,7 +40,6 @@ from orderwire.kafka.generated.delete_topics import (
     DeleteTopicsResponse,
     DeleteTopicState,
 )
-from orderwire.kernel import Instant
 
 _REPLICAS = 1
 _TWICE = "the request names topic {!r} more than once"

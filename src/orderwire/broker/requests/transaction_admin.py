@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Done
 from orderwire.broker.metadata.topic_config import Refusal
@@ -17,7 +18,6 @@ from orderwire.kafka.generated import describe_producers as producers
 from orderwire.kafka.generated import describe_transactions as described
 from orderwire.kafka.generated import list_transactions as listed
 from orderwire.kafka.generated import write_txn_markers as markers
-from orderwire.kernel import NS_PER_MS, Instant
 
 _STATE_NAMES = {state.value for state in TxnState} | {"PrepareEpochFence", "Dead"}
 _ABORT_TIMEOUT_MS = 30_000

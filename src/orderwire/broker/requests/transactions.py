@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 
+from orderwire.base import NS_PER_S, Instant
 from orderwire.broker.internal_topics import Failed
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
@@ -24,7 +25,6 @@ from orderwire.kafka.generated.add_partitions_to_txn import (
 )
 from orderwire.kafka.generated.end_txn import EndTxnResponse
 from orderwire.kafka.generated.init_producer_id import InitProducerIdResponse
-from orderwire.kernel import NS_PER_S, Instant
 
 _MARKER_WAIT_NS = NS_PER_S
 """EndTxn waits this long for the markers, so that the next transaction need not back off."""

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from orderwire.base import Instant
 from orderwire.broker.log import Refused
 from orderwire.broker.log.admission import NO_TRANSACTIONS
 from orderwire.broker.log.transactions import UNVERIFIED
@@ -19,7 +20,6 @@ from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.produce import TopicProduceData
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import Instant
 
 _ADDS_FROM: dict[int, int] = {ApiKey.PRODUCE: 12, ApiKey.TXN_OFFSET_COMMIT: 5}
 """First versions of `transaction.version` 2, in which a write adds its own partition."""

@@ -7,9 +7,9 @@ from itertools import accumulate
 
 import msgspec
 
+from orderwire.base.errors import LocalProtocolError, OrderwireError
+from orderwire.base.parsing import UNREADABLE
 from orderwire.kafka.operations import Operation
-from orderwire.kernel.errors import LocalProtocolError, OrderwireError
-from orderwire.kernel.parsing import UNREADABLE
 
 BINDINGS_MAX = 10_000
 NAME_CHARACTERS_MAX = 256

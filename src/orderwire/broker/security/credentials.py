@@ -14,7 +14,7 @@ from enum import Enum
 
 import msgspec
 
-from orderwire.kernel.errors import LocalProtocolError, OrderwireError
+from orderwire.base.errors import LocalProtocolError, OrderwireError
 
 ITERATIONS_MIN = 4_096
 """The minimum that RFC 5802 recommends."""

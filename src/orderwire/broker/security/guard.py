@@ -6,6 +6,8 @@ from typing import Protocol
 
 import msgspec
 
+from orderwire.base.errors import LocalProtocolError, OrderwireError
+from orderwire.base.parsing import UNREADABLE
 from orderwire.broker.log.storage import Storage, StorageError
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.security.acls import Acls, Binding, ResourceType, decode_rules, encode_rules
@@ -13,8 +15,6 @@ from orderwire.broker.security.credentials import Mechanism
 from orderwire.broker.security.login import ANONYMOUS, Accounts, Login
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.operations import Operation
-from orderwire.kernel.errors import LocalProtocolError, OrderwireError
-from orderwire.kernel.parsing import UNREADABLE
 
 UNAUTHENTICATED_BYTES_MAX = 64 << 10
 """The largest request of an unauthenticated client."""

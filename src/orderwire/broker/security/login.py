@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
+from orderwire.base.caches import trim
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.security.credentials import SCRAM, Credential, CredentialDamaged, Mechanism
 from orderwire.broker.security.scram import (
     NO_SUCH_LOGIN,
@@ -14,8 +16,6 @@ from orderwire.broker.security.scram import (
     ScramServer,
 )
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel.caches import trim
-from orderwire.kernel.errors import RemoteProtocolError
 
 ANONYMOUS = "User:ANONYMOUS"
 """Kafka's principal for an unauthenticated client."""

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import msgspec
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.security.credentials import ITERATIONS_MIN, SALT_BYTES, Credential, Mechanism
-from orderwire.kernel.errors import RemoteProtocolError
 
 MESSAGE_BYTES_MAX = 4_096
 NONCE_CHARACTERS_MAX = 512

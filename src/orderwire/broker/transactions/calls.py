@@ -9,10 +9,10 @@ from collections.abc import Callable
 from itertools import count
 from typing import TypeAlias
 
+from orderwire.base import NS_PER_S, Instant
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Told
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_S, Instant
 
 CALL_TIMEOUT_NS = 5 * NS_PER_S
 _TIMED_OUT = Refused(ErrorCode.REQUEST_TIMED_OUT, "the request timed out")

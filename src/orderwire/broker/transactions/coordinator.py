@@ -22,6 +22,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.retention_clock import RetentionClock
 from orderwire.broker.transactions.model import (
     EPOCH_MAX,
@@ -35,7 +36,6 @@ from orderwire.broker.transactions.model import (
     TxnState,
 )
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, Instant
 
 _CHECK_INTERVAL_MS = 100
 """Least time between two searches for timeouts."""

@@ -23,6 +23,8 @@ from typing import Protocol
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.caches import remember
 from orderwire.broker.coordinators import Shards
 from orderwire.broker.internal_topics import ShardHost
 from orderwire.broker.log import LogAppended, Refused, StorageError
@@ -36,8 +38,6 @@ from orderwire.broker.transactions.model import TopicPartition
 from orderwire.broker.transactions.routing import TransactionRouter
 from orderwire.broker.wire.marker import Marker, build_marker
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.caches import remember
 
 NOT_LEADER = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
 _STALE = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this marker is a duplicate or was overtaken")

@@ -5,9 +5,9 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from orderwire.base.errors import RemoteProtocolError
+from orderwire.base.parsing import UNREADABLE
 from orderwire.broker.wire.records import KafkaRecord
-from orderwire.kernel.errors import RemoteProtocolError
-from orderwire.kernel.parsing import UNREADABLE
 
 TRANSACTIONS_TOPIC = "__transaction_state"
 ID_CHARACTERS_MAX = 1_024

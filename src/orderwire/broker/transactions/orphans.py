@@ -17,6 +17,8 @@ from typing import Protocol
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
+from orderwire.base.parsing import UNREADABLE
 from orderwire.broker.log import StorageError
 from orderwire.broker.log.transactions import TransactionalProducer
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Question, Told
@@ -35,8 +37,6 @@ from orderwire.broker.transactions.outcome import (
 )
 from orderwire.broker.transactions.routing import TransactionRouter
 from orderwire.broker.transactions.shard import TransactionShard
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
-from orderwire.kernel.parsing import UNREADABLE
 
 CHECK_NS = 10 * NS_PER_S
 """A transaction is examined if two checks at this interval find it open."""

@@ -5,6 +5,7 @@ When only the link between two brokers fails, both keep their sessions and their
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.internal_topics import ShardHost
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import Cluster, Question, Told
@@ -12,7 +13,6 @@ from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.transactions.calls import Calls
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, Instant
 
 DIRECT_WAIT_NS = 500 * NS_PER_MS
 """Without a response after this time, a request is also sent through every other broker."""

@@ -5,6 +5,8 @@ from typing import TypeAlias
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
+from orderwire.base.parsing import UNREADABLE
 from orderwire.broker.internal_topics import StateShards
 from orderwire.broker.log import Refused
 from orderwire.broker.log.transactions import UNVERIFIED, TransactionalProducer
@@ -33,8 +35,6 @@ from orderwire.broker.transactions.orphans import (
 from orderwire.broker.transactions.routing import Forwarded, TransactionRouter
 from orderwire.broker.transactions.shard import TransactionShard
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
-from orderwire.kernel.parsing import UNREADABLE
 
 _ORPHANS_RETRY_NS = NS_PER_S
 _RETRY = Refused(

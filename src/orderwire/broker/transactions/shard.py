@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
 from orderwire.broker.internal_topics import StateShard
 from orderwire.broker.log import Refused
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Told
@@ -24,7 +25,6 @@ from orderwire.broker.transactions.outcome import LastKnown
 from orderwire.broker.wire.marker import Marker
 from orderwire.broker.wire.records import KafkaRecord
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 _RETRY_MIN_NS = 20 * NS_PER_MS
 _RETRY_MAX_NS = NS_PER_S

@@ -12,8 +12,8 @@ from struct import Struct
 import msgspec
 from crc32c import crc32c
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel.errors import RemoteProtocolError
 
 BATCH_HEADER = Struct(">qiibIhiqqqhii")
 HEADER_BYTES = BATCH_HEADER.size

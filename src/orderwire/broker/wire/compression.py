@@ -10,8 +10,8 @@ from struct import Struct
 
 import cramjam
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel.errors import RemoteProtocolError
 
 UNPACKED_BYTES_MAX = 128 << 20
 """The largest decompressed size of a batch. A larger one is refused before it fills memory."""

@@ -4,10 +4,10 @@ from struct import Struct
 
 import msgspec
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.wire.batch import CONTROL, TRANSACTIONAL, read_header
 from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel.errors import RemoteProtocolError
 
 _KEY = Struct(">hh")
 """Version and type: 0 aborts, 1 commits."""

@@ -4,7 +4,7 @@ Every produced record passes through `timestamp_range`, so short varints are dec
 values stay in zigzag form: an odd value is negative, and an even value is twice the number.
 """
 
-from orderwire.kernel.errors import RemoteProtocolError
+from orderwire.base.errors import RemoteProtocolError
 
 NO_TIMESTAMP = -1
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from crc32c import crc32c
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.wire.batch import (
     BATCH_HEADER,
     CRC_FROM,
@@ -23,7 +24,6 @@ from orderwire.broker.wire.batch import (
 from orderwire.broker.wire.compression import Compression, compress, decompress
 from orderwire.kafka.codec import MALFORMED
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel.errors import RemoteProtocolError
 
 
 class KafkaRecord(msgspec.Struct, frozen=True):

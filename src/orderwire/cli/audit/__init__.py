@@ -12,7 +12,13 @@ import pyarrow.parquet as pq
 from rich.table import Table
 from rich.text import Text
 
-from orderwire.aio.net.deployment import ADDRESS_VARIABLE
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.logs.report import NOTES, LogReport
+from orderwire.audit.report import AuditReport, DiscoveryReport, Instant, RunReport, combine, worst
+from orderwire.audit.sentences import Names, describe, member_names
+from orderwire.audit.verdict import Verdict
+from orderwire.base import NS_PER_MS, NS_PER_S, OrderwireError
+from orderwire.base.tabular.locations import S3Path
 from orderwire.cli.audit.external import audit_external, external_logs, external_options
 from orderwire.cli.audit.follow import follow_topic
 from orderwire.cli.options.address import source_argument
@@ -21,15 +27,9 @@ from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.spark import session
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit_json, plain_console
-from orderwire.kernel import NS_PER_MS, NS_PER_S, OrderwireError
-from orderwire.tabular.locations import S3Path
+from orderwire.net.deployment import ADDRESS_VARIABLE
 from orderwire.trace.errors import TraceError
 from orderwire.trace.events import NO_ORDER
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.logs.report import NOTES, LogReport
-from orderwire.verify.report import AuditReport, DiscoveryReport, Instant, RunReport, combine, worst
-from orderwire.verify.sentences import Names, describe, member_names
-from orderwire.verify.verdict import Verdict
 
 if TYPE_CHECKING:
     from orderwire.pipeline.analysis.named_source import Named

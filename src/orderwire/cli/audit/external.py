@@ -10,19 +10,19 @@ import click
 import pyarrow.parquet as pq
 from msgspec.structs import replace
 
+from orderwire.audit.external.audit import ORDERS, ExternalReport, describe, named_violations
+from orderwire.audit.external.evidence import audit_with_evidence
+from orderwire.audit.external.log import EventLog, LogFormat
+from orderwire.audit.external.reader import FIELDS, EventFile
+from orderwire.audit.verdict import Verdict
+from orderwire.base.paths import UnsupportedLocationError
+from orderwire.base.tabular.locations import Location, S3Path, locate
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.spark import session
 from orderwire.cli.shell.output import emit, emit_json, escape_controls
-from orderwire.kernel.paths import UnsupportedLocationError
 from orderwire.pipeline.analysis.audit.log_files import SourceFiles, find_log_files
 from orderwire.pipeline.analysis.named_source import named_source
-from orderwire.tabular.locations import Location, S3Path, locate
 from orderwire.trace.errors import TraceError
-from orderwire.verify.external.audit import ORDERS, ExternalReport, describe, named_violations
-from orderwire.verify.external.evidence import audit_with_evidence
-from orderwire.verify.external.log import EventLog, LogFormat
-from orderwire.verify.external.reader import FIELDS, EventFile
-from orderwire.verify.verdict import Verdict
 
 NAMES_MAX = 20
 """Columns or files that a line of the summary lists."""

@@ -12,6 +12,8 @@ import click
 import pyarrow.parquet as pq
 from msgspec.structs import asdict
 
+from orderwire.audit.report import TITLES, AuditReport
+from orderwire.audit.verdict import Verdict
 from orderwire.cli.shell.output import (
     EXIT_FAILED,
     EXIT_GOOD,
@@ -23,8 +25,6 @@ from orderwire.cli.shell.output import (
 )
 from orderwire.cli.shell.running import become_permanent, run_until_stopped
 from orderwire.trace.errors import TraceError, TraceRecordError
-from orderwire.verify.report import TITLES, AuditReport
-from orderwire.verify.verdict import Verdict
 
 if TYPE_CHECKING:
     from orderwire.pipeline.analysis.audit.follow import RunUpdate

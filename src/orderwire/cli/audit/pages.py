@@ -7,7 +7,12 @@ from pathlib import Path
 import pyarrow as pa
 from msgspec.structs import asdict, replace
 
-from orderwire.report.audit_page import (
+from orderwire.audit.batch.source import TraceSource
+from orderwire.audit.external.audit import ExternalReport
+from orderwire.audit.external.evidence import FirstViolations, evidence_of
+from orderwire.audit.external.log import EventLog
+from orderwire.audit.logs.report import LogReport
+from orderwire.audit.pages.audit_page import (
     DRAWN_CHECKS,
     DRAWN_MAX,
     LISTED_MAX,
@@ -16,13 +21,8 @@ from orderwire.report.audit_page import (
     draw_violation,
     write_audit_page,
 )
-from orderwire.verify.batch.source import TraceSource
-from orderwire.verify.external.audit import ExternalReport
-from orderwire.verify.external.evidence import FirstViolations, evidence_of
-from orderwire.verify.external.log import EventLog
-from orderwire.verify.logs.report import LogReport
-from orderwire.verify.replicated.audit import HistoryReport
-from orderwire.verify.report import AuditReport, CheckReport
+from orderwire.audit.replicated.audit import HistoryReport
+from orderwire.audit.report import AuditReport, CheckReport
 
 SHOWN = LISTED_MAX, dict.fromkeys(DRAWN_CHECKS, DRAWN_MAX)
 """The limits for `evidence_of`."""

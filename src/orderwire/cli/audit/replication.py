@@ -8,11 +8,11 @@ import pyarrow.parquet as pq
 from rich.table import Table
 from rich.text import Text
 
+from orderwire.audit.replicated.audit import HistoryReport, audit_table, judge_partition
+from orderwire.audit.replicated.history import histories_from
+from orderwire.audit.verdict import Verdict
 from orderwire.cli.options.spark import session
 from orderwire.cli.shell.output import plain_console
-from orderwire.verify.replicated.audit import HistoryReport, audit_table, judge_partition
-from orderwire.verify.replicated.history import histories_from
-from orderwire.verify.verdict import Verdict
 
 if TYPE_CHECKING:
     from orderwire.pipeline.analysis.named_source import Named

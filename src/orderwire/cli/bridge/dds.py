@@ -8,12 +8,12 @@ from pathlib import Path
 
 import click
 
-from orderwire.bridges.dds.adapter import DdsAdapter
 from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.flow import BridgeFlow, carries_topics
 from orderwire.cli.bridge.running import run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.names import reader_pattern
+from orderwire.recorder.dds.adapter import DdsAdapter
 
 MAX_AGE_MS = 1_000
 _YOUNG_OBJECTS = 30_000

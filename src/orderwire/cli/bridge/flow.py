@@ -7,8 +7,10 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.bridges.adapter import Selection
-from orderwire.bridges.triggers.syntax import Condition
+from orderwire.base import (
+    LocalProtocolError,
+)
+from orderwire.base.names import instances, is_name
 from orderwire.cli.bridge.keeping import Keeping, keeps_topics
 from orderwire.cli.options.persistence import (
     BRIDGE_RECORD_MIB,
@@ -18,12 +20,10 @@ from orderwire.cli.options.persistence import (
     spreads_topics,
 )
 from orderwire.cli.shell.names import EXCLUDE, WILDCARDS_HELP
-from orderwire.kernel import (
-    LocalProtocolError,
-)
-from orderwire.kernel.names import instances, is_name
-from orderwire.persistence.durability import Persistent, TransientLocal, Volatile
-from orderwire.persistence.enrolled import check_writer
+from orderwire.recorder.adapter import Selection
+from orderwire.recorder.triggers.syntax import Condition
+from orderwire.records.durability import Persistent, TransientLocal, Volatile
+from orderwire.records.enrolled import check_writer
 
 PREFIX_BYTES_MAX = 128
 DURABILITIES = {

@@ -4,14 +4,14 @@ from contextlib import ExitStack
 
 import click
 
-from orderwire.aio.net.addresses import is_loopback, join_address
-from orderwire.bridges.foxglove import FoxgloveAdapter
 from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.flow import BridgeFlow
 from orderwire.cli.bridge.running import run_bridge
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.names import EXCLUDE, WILDCARDS_HELP, reader_pattern
 from orderwire.cli.shell.output import progress
+from orderwire.net.addresses import is_loopback, join_address
+from orderwire.recorder.foxglove import FoxgloveAdapter
 
 
 @click.command("foxglove", cls=BridgeCommand, epilog="Example:  orderwire bridge foxglove")

@@ -7,10 +7,10 @@ from collections.abc import Callable
 import click
 import msgspec
 
-from orderwire.bridges.triggers.syntax import Condition, parse_condition
+from orderwire.base import NS_PER_S, LocalProtocolError
 from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.shell.output import progress
-from orderwire.kernel import NS_PER_S, LocalProtocolError
+from orderwire.recorder.triggers.syntax import Condition, parse_condition
 
 KEEP_MIB_DEFAULT = 10_240
 BEFORE_S_DEFAULT = 10.0

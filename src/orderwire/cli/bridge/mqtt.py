@@ -6,18 +6,18 @@ from pathlib import Path
 
 import click
 
-from orderwire.aio.net.addresses import join_address
-from orderwire.bridges.adapter import Selection
-from orderwire.bridges.mqtt.adapter import MqttAdapter
-from orderwire.bridges.mqtt.connection import MqttServer, Protocol
-from orderwire.bridges.mqtt.names import pattern_of
-from orderwire.bridges.mqtt.retained import QUEUE_DEFAULT, random_client_id
-from orderwire.bridges.mqtt.sessions import MqttSessions
 from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.bridge.flow import BridgeFlow, carries_topics
 from orderwire.cli.bridge.running import run_bridge
 from orderwire.cli.options import mqtt_login
 from orderwire.cli.options.joining import Joining, joins_group
+from orderwire.net.addresses import join_address
+from orderwire.recorder.adapter import Selection
+from orderwire.recorder.mqtt.adapter import MqttAdapter
+from orderwire.recorder.mqtt.connection import MqttServer, Protocol
+from orderwire.recorder.mqtt.names import pattern_of
+from orderwire.recorder.mqtt.retained import QUEUE_DEFAULT, random_client_id
+from orderwire.recorder.mqtt.sessions import MqttSessions
 
 SESSION_S = 7 * 24 * 3_600
 _YOUNG_OBJECTS = 30_000

@@ -11,9 +11,9 @@ import re
 import socket
 from collections.abc import Iterator
 
-from orderwire.bridges.host import hardware_addresses, network_namespace
-from orderwire.kernel.locks import try_lock
-from orderwire.kernel.state import state_directories
+from orderwire.base.locks import try_lock
+from orderwire.base.state import state_directories
+from orderwire.recorder.host import hardware_addresses, network_namespace
 
 _NAME = re.compile(rb"bridge-[0-9a-f]{8}")
 

@@ -11,13 +11,8 @@ import msgspec
 
 from orderwire._compiled import VARIABLE as INTERPRETED_VARIABLE
 from orderwire._compiled import why_interpreted
-from orderwire.aio.monitoring.families import MetricSource
-from orderwire.aio.net.deployment import address_from_environment
-from orderwire.bridges.adapter import Adapter
-from orderwire.bridges.black_box import Triggers
-from orderwire.bridges.bridge import Bridge, BridgeSettings
-from orderwire.bridges.inbound import shared_pattern
-from orderwire.bridges.report import Report
+from orderwire.base.extras import optional_imports
+from orderwire.base.names import overlap
 from orderwire.cli.bridge.config import ANNOUNCES, IS_TIED
 from orderwire.cli.bridge.flow import DURABILITIES, BridgeFlow
 from orderwire.cli.bridge.naming import default_name
@@ -27,10 +22,15 @@ from orderwire.cli.options.joining import Joining, tell_drop
 from orderwire.cli.options.protection import credentials
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit_json, log_to_stderr, progress
 from orderwire.cli.shell.running import end_with_input
-from orderwire.kernel.extras import optional_imports
-from orderwire.kernel.names import overlap
+from orderwire.net.deployment import address_from_environment
+from orderwire.net.monitoring.families import MetricSource
 from orderwire.participant import Fifo, SelectiveTotal
-from orderwire.recorder.status.run import BridgeRole
+from orderwire.recorder.adapter import Adapter
+from orderwire.recorder.black_box import Triggers
+from orderwire.recorder.bridge import Bridge, BridgeSettings
+from orderwire.recorder.inbound import shared_pattern
+from orderwire.recorder.report import Report
+from orderwire.spool.status.run import BridgeRole
 
 ANNOUNCE_S_MAX = 10.0
 """How long `up` waits for a bridge that is not ready, before it starts its other services."""
@@ -50,7 +50,7 @@ def run_bridge(joining: Joining, flow: BridgeFlow, create: Callable[[], Adapter]
     if flow.kafka_topic and isinstance(joining.chosen_order(), SelectiveTotal):
         raise click.UsageError("--kafka-topic cannot be combined with a total order")
     log_to_stderr()
-    logging.getLogger("orderwire.bridges").setLevel(logging.INFO)
+    logging.getLogger("orderwire.recorder").setLevel(logging.INFO)
     if flow.has_input:
         _report_interpreted()
     kind = str(click.get_current_context().command.name)
@@ -74,7 +74,7 @@ def run_bridge(joining: Joining, flow: BridgeFlow, create: Callable[[], Adapter]
             _warn_of_download(adapter, flow)
             monitor = None
             if joining.http is not None:
-                from orderwire.aio.monitoring.monitor import Monitor
+                from orderwire.net.monitoring.monitor import Monitor
 
                 monitor = Monitor(joining.http, bridge.certificates, waits=True)
                 monitor.attach(MetricSource(bridge.metrics, unready=bridge.unready))

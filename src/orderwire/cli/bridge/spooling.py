@@ -11,10 +11,10 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
-from orderwire.aio.net.deployment import address_from_environment
+from orderwire.base.state import state_directories
 from orderwire.cli.options.joining import Joining
-from orderwire.kernel.state import state_directories
-from orderwire.recorder.spool.store import LOCK_WAIT_S, Store, waiting_samples
+from orderwire.net.deployment import address_from_environment
+from orderwire.spool.store import LOCK_WAIT_S, Store, waiting_samples
 
 _LOG = logging.getLogger(__name__)
 

@@ -14,9 +14,9 @@ from collections.abc import Callable, Coroutine
 from types import FrameType
 from typing import Any
 
-from orderwire.aio.monitoring.systemd import feed_watchdog
 from orderwire.cli.bridge import stop_guard
 from orderwire.cli.shell.running import run_until_stopped
+from orderwire.net.monitoring.systemd import feed_watchdog
 
 _LOG = logging.getLogger(__name__)
 

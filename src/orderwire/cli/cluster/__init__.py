@@ -11,19 +11,15 @@ from typing import Any
 
 import click
 
-from orderwire.aio.cluster.health import bad_disks, summary, unhealthy
-from orderwire.aio.cluster.standalone import query_bad_disks
-from orderwire.aio.cluster.status import STATUS_WAIT_S, find_brokers, query_current_status
-from orderwire.aio.cluster.zookeeper_assignments import Assignments
-from orderwire.aio.launch.local_cluster import LocalCluster, start_cluster
-from orderwire.aio.launch.service import ChildError
-from orderwire.aio.monitoring.children import CHILD_OPTION, ChildMonitor
-from orderwire.aio.monitoring.families import MetricSource
-from orderwire.aio.net.addresses import is_bindable, split_address
-from orderwire.aio.server.history_options import HISTORY_TOPIC
-from orderwire.aio.zookeeper.client import ZookeeperClient
+from orderwire.base import OrderwireError
+from orderwire.base.znodes import Malformed
+from orderwire.broker.cluster.health import bad_disks, summary, unhealthy
+from orderwire.broker.cluster.standalone import query_bad_disks
+from orderwire.broker.cluster.status import STATUS_WAIT_S, find_brokers, query_current_status
+from orderwire.broker.cluster.zookeeper_assignments import Assignments
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.broker.replication.settings import Mode
+from orderwire.broker.server.history_options import HISTORY_TOPIC
 from orderwire.cli.cluster.recovery import command as recover
 from orderwire.cli.cluster.rotation import rotate_credentials
 from orderwire.cli.cluster.scaling import decommission, rebalance
@@ -37,9 +33,13 @@ from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import run_until_stopped
 from orderwire.cli.zookeeper import heap_option
-from orderwire.kernel import OrderwireError
-from orderwire.kernel.znodes import Malformed
-from orderwire.persistence.names import any_name
+from orderwire.net.addresses import is_bindable, split_address
+from orderwire.net.monitoring.children import CHILD_OPTION, ChildMonitor
+from orderwire.net.monitoring.families import MetricSource
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.records.names import any_name
+from orderwire.server.local_cluster import LocalCluster, start_cluster
+from orderwire.server.service import ChildError
 
 _LONG_S = 10.0
 """The interval between progress messages during a slow start."""

@@ -7,10 +7,10 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.aio.cluster.reassignment import Reassignment
-from orderwire.aio.zookeeper.client import ZookeeperClient
+from orderwire.broker.cluster.reassignment import Reassignment
 from orderwire.broker.coordination.balance import Placement
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
+from orderwire.net.zookeeper.client import ZookeeperClient
 
 
 class RunOptions(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,22 +11,22 @@ from pathlib import Path
 import click
 import msgspec
 
-from orderwire.aio.cluster.recovery import recover
-from orderwire.aio.cluster.recovery_files import StoppedDirectory
-from orderwire.aio.storage.files import lock_directory
-from orderwire.aio.zookeeper.client import ZookeeperClient
-from orderwire.aio.zookeeper.server import managed_zookeeper
+from orderwire.base import OrderwireError, parsed
+from orderwire.base.files import write_atomically
+from orderwire.base.text import decode_text
+from orderwire.broker.cluster.recovery import recover
+from orderwire.broker.cluster.recovery_files import StoppedDirectory
 from orderwire.broker.coordination.layout import BROKER_ID_MAX, CONFIG, REPLICAS_MAX, USERS
 from orderwire.broker.coordination.recovery import RecoveryRefused
 from orderwire.broker.coordination.recovery_plan import DirectorySummary, RecoveryPlan
+from orderwire.broker.storage.files import lock_directory
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.protection import FILE
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, progress
-from orderwire.kernel import OrderwireError, parsed
-from orderwire.kernel.files import write_atomically
-from orderwire.kernel.text import decode_text
+from orderwire.net.zookeeper.client import ZookeeperClient
+from orderwire.net.zookeeper.server import managed_zookeeper
 
 _NODE_ID = click.IntRange(0, BROKER_ID_MAX)
 

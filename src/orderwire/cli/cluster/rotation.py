@@ -7,12 +7,12 @@ from pathlib import Path
 
 import click
 
-from orderwire.aio.launch.host_record import HostRecord, read_host_record
-from orderwire.aio.launch.host_rotation import POLL_S, REQUEST_FILE, STATE_FILE
-from orderwire.aio.storage.files import DataDirectoryInUse, lock_directory
+from orderwire.base import LocalProtocolError
+from orderwire.broker.storage.files import DataDirectoryInUse, lock_directory
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, progress
-from orderwire.kernel import LocalProtocolError
+from orderwire.server.host_record import HostRecord, read_host_record
+from orderwire.server.host_rotation import POLL_S, REQUEST_FILE, STATE_FILE
 
 
 @click.command(

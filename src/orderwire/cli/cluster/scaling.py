@@ -8,8 +8,6 @@ from typing import Any
 
 import click
 
-from orderwire.aio.net.addresses import is_bindable, split_address
-from orderwire.aio.zookeeper.client import ZookeeperClient
 from orderwire.broker.coordination.balance import TooFewBrokers
 from orderwire.broker.coordination.layout import BROKER_ID_MAX
 from orderwire.cli.cluster.plan import ReassignmentPlan, RunOptions
@@ -19,6 +17,8 @@ from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json
 from orderwire.cli.shell.running import run_until_stopped
+from orderwire.net.addresses import is_bindable, split_address
+from orderwire.net.zookeeper.client import ZookeeperClient
 
 
 def _planning(work: Callable[..., Awaitable[int]]) -> Callable[..., None]:

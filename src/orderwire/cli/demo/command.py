@@ -12,11 +12,11 @@ from typing import Any
 
 import click
 
+from orderwire.base import OrderwireError
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, plain_console, progress
 from orderwire.demo.environment import child_environment
 from orderwire.demo.script import MEMBER_NAMES, ScriptError, read_text
 from orderwire.demo.settings import ANALYSIS_SECONDS_MAX, KAFKA_SECONDS_MAX, SPARK_START_SECONDS_MAX
-from orderwire.kernel import OrderwireError
 
 __all__ = [
     "ANALYSIS_SECONDS_MAX",

@@ -7,19 +7,19 @@ from collections import Counter
 import click
 import msgspec
 
-from orderwire.aio.waiting import first_of
+from orderwire.base.extras import optional_imports
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, escape_controls
 from orderwire.cli.shell.running import run_until_stopped
-from orderwire.doctor.certificates import check_certificates
-from orderwire.doctor.clocks import check_clock
-from orderwire.doctor.dds import check_dds
-from orderwire.doctor.findings import Finding
-from orderwire.doctor.installation import check_installation
-from orderwire.doctor.network import check_addresses, check_network, check_ports
-from orderwire.kernel.extras import optional_imports
-from orderwire.persistence.rights import VALID_NAME
+from orderwire.net.waiting import first_of
+from orderwire.records.rights import VALID_NAME
+from orderwire.server.doctor.certificates import check_certificates
+from orderwire.server.doctor.clocks import check_clock
+from orderwire.server.doctor.dds import check_dds
+from orderwire.server.doctor.findings import Finding
+from orderwire.server.doctor.installation import check_installation
+from orderwire.server.doctor.network import check_addresses, check_network, check_ports
 
 _UNUSED = (
     *("order_name", "lifetime_ms", "domain", "group", "relay"),
@@ -107,7 +107,7 @@ def command(
     def check_login(servers: str) -> list[Finding]:
         try:
             with optional_imports("persistent"):
-                from orderwire.doctor.brokers import check_brokers
+                from orderwire.server.doctor.brokers import check_brokers
         except ImportError as error:
             return [Finding("login", "warning", "the login was not tested", str(error))]
         source = prefix and prefix.strip("/")

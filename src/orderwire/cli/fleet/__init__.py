@@ -7,7 +7,6 @@ from typing import Any
 import click
 from confluent_kafka import KafkaException
 
-from orderwire.aio.net.status_follower import StatusFollower
 from orderwire.cli.fleet.enrolment import enrol, revoke
 from orderwire.cli.fleet.fetch import fetch
 from orderwire.cli.fleet.restored import restored
@@ -17,11 +16,12 @@ from orderwire.cli.options.server_folder import server_option
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json
 from orderwire.cli.topic import REQUEST_SECONDS, Servers
-from orderwire.fleet.access import append_record, create_topic
-from orderwire.persistence.ingest_groups import GROUP_PREFIX
-from orderwire.persistence.status.retired import RETIRED_CONFIG, RETIRED_TOPIC, RETIRED_VALUE
-from orderwire.persistence.status.topics import source_of
-from orderwire.persistence.stopped_brokers import list_topics
+from orderwire.recorder.enrolment.access import append_record, create_topic
+from orderwire.records.ingest_groups import GROUP_PREFIX
+from orderwire.records.status.follower import StatusFollower
+from orderwire.records.status.retired import RETIRED_CONFIG, RETIRED_TOPIC, RETIRED_VALUE
+from orderwire.records.status.topics import source_of
+from orderwire.records.stopped_brokers import list_topics
 
 _admin: Any = importlib.import_module("confluent_kafka.admin")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 from confluent_kafka import KafkaException
 
-from orderwire.aio.net.addresses import split_address
+from orderwire.base.names import is_name, overlap
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.persistence import (
@@ -31,12 +31,12 @@ from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.shell.names import reader_pattern
 from orderwire.cli.shell.output import emit, emit_json, progress
 from orderwire.cli.topic import Servers
-from orderwire.fleet.access import FleetError, RobotAccess, own_topics
-from orderwire.fleet.enrolment_file import Enrolment
-from orderwire.kernel.names import is_name, overlap
-from orderwire.persistence.enrolled import SAMPLES_PREFIX, samples_topic
-from orderwire.persistence.names import ALIASES_TOPIC, kafka_name
-from orderwire.persistence.rights import DENIED, INTERNAL_PREFIX
+from orderwire.net.addresses import split_address
+from orderwire.recorder.enrolment.access import FleetError, RobotAccess, own_topics
+from orderwire.recorder.enrolment.enrolment_file import Enrolment
+from orderwire.records.enrolled import SAMPLES_PREFIX, samples_topic
+from orderwire.records.names import ALIASES_TOPIC, kafka_name
+from orderwire.records.rights import DENIED, INTERNAL_PREFIX
 
 _PREFIX_CHARACTERS_MAX = 64
 """A shared name holds the prefix twice, and needs space for a pattern."""

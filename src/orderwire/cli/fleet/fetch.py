@@ -6,7 +6,7 @@ from typing import Any
 import click
 from confluent_kafka import KafkaException
 
-from orderwire.aio.net.status_follower import StatusFollower
+from orderwire.base import NS_PER_S
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.server_folder import server_option
@@ -15,10 +15,10 @@ from orderwire.cli.shell.gap_output import gap_json, gap_table, gap_totals, has_
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
 from orderwire.cli.topic import Servers
-from orderwire.fleet.access import FleetError
-from orderwire.fleet.fetch import NAMES_SHOWN, FetchProgress, RobotStatus
-from orderwire.kernel import NS_PER_S
-from orderwire.persistence.requests import PATTERNS_MAX, UploadRequest
+from orderwire.recorder.enrolment.access import FleetError
+from orderwire.recorder.enrolment.fetch import NAMES_SHOWN, FetchProgress, RobotStatus
+from orderwire.records.requests import PATTERNS_MAX, UploadRequest
+from orderwire.records.status.follower import StatusFollower
 
 AHEAD_S_MAX = 3_600
 """How far --end may lie in the future."""

@@ -4,7 +4,9 @@ from pathlib import Path
 
 import click
 
-from orderwire.aio.storage.restored_logins import (
+from orderwire.base import OrderwireError
+from orderwire.broker.security.credentials import SCRAM
+from orderwire.broker.storage.restored_logins import (
     ADVICE,
     REFUSED_MAX,
     LoginChange,
@@ -12,11 +14,9 @@ from orderwire.aio.storage.restored_logins import (
     identify_broker,
     read_users,
 )
-from orderwire.aio.storage.restores import format_date
-from orderwire.broker.security.credentials import SCRAM
+from orderwire.broker.storage.restores import format_date
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, progress
-from orderwire.kernel import OrderwireError
 
 _DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)
 

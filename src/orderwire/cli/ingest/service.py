@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from orderwire.aio.monitoring.families import Family, MetricSource, by, counter, gauge
 from orderwire.cli.options.server import monitor
 from orderwire.cli.shell import output
 from orderwire.cli.shell.running import become_permanent, end_with_input
+from orderwire.net.monitoring.families import Family, MetricSource, by, counter, gauge
 
 if TYPE_CHECKING:
     from orderwire.pipeline.ingestion.progress import Progress

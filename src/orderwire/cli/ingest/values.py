@@ -5,9 +5,9 @@ import re
 import click
 from click.core import ParameterSource
 
+from orderwire.base import NS_PER_MS
 from orderwire.cli.options.config_file import CONFIG_PATH, text_of
 from orderwire.cli.options.times import time_ns
-from orderwire.kernel import NS_PER_MS
 from orderwire.pipeline.decoding.options import files_by_id, units_by_field
 from orderwire.pipeline.errors import OptionError
 

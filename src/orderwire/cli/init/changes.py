@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 
-from orderwire.kernel.files import sync_data, sync_directory
+from orderwire.base.files import sync_data, sync_directory
 
 _LOG = logging.getLogger(__name__)
 

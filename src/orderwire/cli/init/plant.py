@@ -8,11 +8,8 @@ from pathlib import Path
 
 import click
 
-from orderwire.aio.net.addresses import join_address
-from orderwire.bridges.mqtt.connection import MqttRefusedError, MqttServer
-from orderwire.bridges.mqtt.names import check_shared, is_shared, pattern_of
-from orderwire.bridges.mqtt.probe import Probed, probe
-from orderwire.bridges.mqtt.retained import random_client_id
+from orderwire.base import LocalProtocolError
+from orderwire.base.patterns import Patterns
 from orderwire.cli.init import set_up
 from orderwire.cli.init.installation import install, print_command, print_start
 from orderwire.cli.init.services import java_environment
@@ -22,8 +19,11 @@ from orderwire.cli.options import mqtt_login
 from orderwire.cli.options.mqtt_login import PASSWORD_VARIABLE, MqttLogin
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import progress
-from orderwire.kernel import LocalProtocolError
-from orderwire.kernel.patterns import Patterns
+from orderwire.net.addresses import join_address
+from orderwire.recorder.mqtt.connection import MqttRefusedError, MqttServer
+from orderwire.recorder.mqtt.names import check_shared, is_shared, pattern_of
+from orderwire.recorder.mqtt.probe import Probed, probe
+from orderwire.recorder.mqtt.retained import random_client_id
 
 EVERY_TOPIC = "+/+/#", "+"
 """They select the same topics as `#`, which EMQX refuses by default. Each has its own gaps."""

@@ -7,15 +7,15 @@ from typing import Any
 
 import click
 
+from orderwire.base import LocalProtocolError
+from orderwire.base.extras import distribution, install_command
 from orderwire.cli.init import set_up
 from orderwire.cli.init.installation import install, print_start
 from orderwire.cli.init.set_up import NewFile, PortChooser, SetUp, SystemdService
 from orderwire.cli.init.toml_files import Key, example, toml_file
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, progress
-from orderwire.fleet.enrolment_file import Enrolment, read_enrolment
-from orderwire.kernel import LocalProtocolError
-from orderwire.kernel.extras import distribution, install_command
+from orderwire.recorder.enrolment.enrolment_file import Enrolment, read_enrolment
 
 LOGIN_S = 5.0
 BRIDGE_START_S = 20.0

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import click
 
-from orderwire.aio.net.addresses import is_assigned, is_wildcard, join_address, split_address
+from orderwire.base import LocalProtocolError
 from orderwire.cli.init import set_up
 from orderwire.cli.init.installation import install, print_command, print_start
 from orderwire.cli.init.services import java_environment
@@ -20,7 +20,7 @@ from orderwire.cli.init.toml_files import Key, toml_file
 from orderwire.cli.options.server_folder import ADMIN_FILE, BROKER_FILE, ROBOTS_LISTENER, UP_FILE
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import progress
-from orderwire.kernel import LocalProtocolError
+from orderwire.net.addresses import is_assigned, is_wildcard, join_address, split_address
 
 _NAME = re.compile(r"(?![\d.]+$)(?!.{254})[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})*")
 _CERTIFICATE = Key("tls-cert", "keys/server.pem", "Renew it yearly: orderwire certs keys --renew")
@@ -140,7 +140,7 @@ def _warn_if_unknown(name: str, port: int) -> None:
 
 
 def _certificates(host: str) -> dict[str, NewFile]:
-    from orderwire.aio.security.authority import LOOPBACK_HOSTS, Authority
+    from orderwire.net.security.authority import LOOPBACK_HOSTS, Authority
 
     with tempfile.TemporaryDirectory() as scratch:
         hosts = list(dict.fromkeys((host, *LOOPBACK_HOSTS)))

@@ -19,10 +19,10 @@ from pathlib import Path
 
 import click
 
+from orderwire.base.files import is_readable_by_all
 from orderwire.cli.init.changes import InitChanges
 from orderwire.cli.init.set_up import STATE, SystemdService, contents, packaged
 from orderwire.cli.shell.output import progress
-from orderwire.kernel.files import is_readable_by_all
 
 USER = "orderwire"
 UNITS = Path("/etc/systemd/system")

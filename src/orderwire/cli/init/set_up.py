@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
-from orderwire.aio.net.addresses import PORT_MAX, family_of, join_address
+from orderwire.base.extras import advice
+from orderwire.base.java import JavaMissingError, find_java
 from orderwire.cli.init.toml_files import Key, example
-from orderwire.kernel.extras import advice
-from orderwire.kernel.java import JavaMissingError, find_java
+from orderwire.net.addresses import PORT_MAX, family_of, join_address
 
 LOOPBACK = "127.0.0.1"
 BROKER_PORT = 9092

@@ -11,6 +11,7 @@ from deltalake.exceptions import DeltaError
 from pyarrow import ArrowException
 from rich.table import Table
 
+from orderwire.base import NS_PER_MS, OrderwireError
 from orderwire.cli.lake import causes, explain, gaps, readings, serve, sql
 from orderwire.cli.lake.empty import no_tables
 from orderwire.cli.options.paths import StoragePath
@@ -18,7 +19,6 @@ from orderwire.cli.options.spark import JSON, session
 from orderwire.cli.options.times import TIME_HELP, time_ns
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, escape_controls, plain_console, progress
-from orderwire.kernel import NS_PER_MS, OrderwireError
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.maintenance import operations
 from orderwire.pipeline.storage.concurrency import concurrently

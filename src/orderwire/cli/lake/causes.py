@@ -9,6 +9,8 @@ from typing import Any, TypeAlias
 import click
 from msgspec.structs import replace
 
+from orderwire.audit.pages.causes import causes_page
+from orderwire.base import OrderwireError
 from orderwire.cli.lake.empty import no_tables
 from orderwire.cli.lake.gaps import LAKE, report_json, some_names
 from orderwire.cli.options.paths import OVERWRITE, check_output
@@ -17,11 +19,9 @@ from orderwire.cli.options.times import time_text
 from orderwire.cli.shell.gap_output import gap_table
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, escape_controls, progress
-from orderwire.incidents.coverage import beyond_account
-from orderwire.kernel import OrderwireError
-from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.report.causes import causes_page
+from orderwire.recorder.incidents.coverage import beyond_account
+from orderwire.records.status.gaps import Gap
 
 CAUSES_MAX = 200_000
 PREVIEW_LENGTH = 100

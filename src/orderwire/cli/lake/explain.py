@@ -8,16 +8,16 @@ import click
 from deltalake.exceptions import DeltaError
 from pyarrow import ArrowException
 
+from orderwire.base import OrderwireError
 from orderwire.cli.lake.gaps import LAKE, some_names
 from orderwire.cli.options.spark import JSON
 from orderwire.cli.options.times import TIME_HELP, check_window, time_ns
 from orderwire.cli.shell.gap_output import explanation_json, gap_table
 from orderwire.cli.shell.output import emit, emit_json, escape_controls, progress
-from orderwire.kernel import OrderwireError
-from orderwire.persistence.status.gaps import Explanation
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, concerns, explained
 from orderwire.pipeline.account.lakes import find_gaps
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.records.status.gaps import Explanation
 
 REASON_CHARACTERS_MAX = 2_000
 

@@ -7,8 +7,8 @@ from itertools import chain, count
 import msgspec
 from rich.cells import cell_len
 
+from orderwire.base.text import csv_field
 from orderwire.cli.shell.output import escape_controls
-from orderwire.kernel.text import csv_field
 
 MEASURED_ROWS = 1_000
 MEASURED_CHARACTERS = 4 << 20

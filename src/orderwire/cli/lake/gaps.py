@@ -10,14 +10,14 @@ import msgspec
 from deltalake.exceptions import DeltaError
 from pyarrow import ArrowException
 
+from orderwire.audit.pages.timeline import timeline_page
+from orderwire.base import OrderwireError
 from orderwire.cli.lake.empty import no_tables
 from orderwire.cli.options.paths import OVERWRITE, StoragePath, check_output
 from orderwire.cli.options.spark import JSON
 from orderwire.cli.options.times import TIME_HELP, check_window, time_ns, time_text
 from orderwire.cli.shell.gap_output import gap_json, gap_table, gap_totals, has_only_startups
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
-from orderwire.incidents.coverage import beyond_account
-from orderwire.kernel import OrderwireError
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import find_gaps
@@ -32,7 +32,7 @@ from orderwire.pipeline.account.report import (
 from orderwire.pipeline.account.startups import with_summed_startups
 from orderwire.pipeline.log.names import has_wildcard
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.report.timeline import timeline_page
+from orderwire.recorder.incidents.coverage import beyond_account
 
 STARTUPS_LISTED_MAX = 1_000
 """With more, the JSON object and the timeline have one sum per topic."""

@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from orderwire.aio.monitoring.families import MetricSource
-from orderwire.aio.net.addresses import is_loopback, join_address, looked_up, split_address
-from orderwire.aio.waiting import first_of
+from orderwire.base import LocalProtocolError, OrderwireError
+from orderwire.base.extras import optional_imports
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.dialect import DUCKDB_MIB_MIN, only_mysql
 from orderwire.cli.options.paths import StoragePath
@@ -21,14 +20,15 @@ from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
-from orderwire.kernel import LocalProtocolError, OrderwireError
-from orderwire.kernel.extras import optional_imports
+from orderwire.net.addresses import is_loopback, join_address, looked_up, split_address
+from orderwire.net.monitoring.families import MetricSource
+from orderwire.net.waiting import first_of
 from orderwire.pipeline.queries.names import DATABASE
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.sql.limits import Limits
+from orderwire.server.sql.limits import Limits
 
 if TYPE_CHECKING:
-    from orderwire.sql.handshake import SqlAccess
+    from orderwire.server.sql.handshake import SqlAccess
 
 _DEFAULTS = Limits()
 
@@ -125,8 +125,8 @@ def command(
     check_options(listen=listen, **given)
     sys.meta_path.insert(0, _WithoutPandas())
     with optional_imports("spark"):
-        from orderwire.sql.engine import SqlEngine
-        from orderwire.sql.server import SqlServer
+        from orderwire.server.sql.engine import SqlEngine
+        from orderwire.server.sql.server import SqlServer
 
     try:
         lake = Lake(location)
@@ -218,9 +218,9 @@ def check_options(
 
 
 def _access(listen: str, **given: Any) -> "SqlAccess":
-    from orderwire.aio.net.renewal import TlsFiles
-    from orderwire.sql.handshake import SqlAccess
-    from orderwire.web.logins import Logins
+    from orderwire.net.renewal import TlsFiles
+    from orderwire.server.console.logins import Logins
+    from orderwire.server.sql.handshake import SqlAccess
 
     accounts = _read_users(given["users"])
     logins = Logins(accounts, given["table_users"], given["client_config"], given["brokers"])

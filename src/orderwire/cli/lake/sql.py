@@ -10,6 +10,8 @@ from contextlib import closing
 import click
 from click.core import ParameterSource
 
+from orderwire.base import OrderwireError
+from orderwire.base.text import decode_text
 from orderwire.cli.lake.empty import no_tables
 from orderwire.cli.lake.formats import FORMATS
 from orderwire.cli.options.dialect import DUCKDB_MIB_MIN
@@ -23,14 +25,12 @@ from orderwire.cli.options.spark import (
 )
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import escape_controls, progress
-from orderwire.kernel import OrderwireError
-from orderwire.kernel.text import decode_text
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.queries.names import SHOW_TABLES, checked_time_zone, table_names
 from orderwire.pipeline.queries.rows import Rows
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.sql.errors import Code, SqlError
-from orderwire.sql.limits import UNLIMITED
+from orderwire.server.sql.errors import Code, SqlError
+from orderwire.server.sql.limits import UNLIMITED
 
 
 @click.command("sql", cls=SectionedCommand)
@@ -131,8 +131,8 @@ def _check_dialect(dialect: str) -> None:
 async def _with_duckdb(lake: Lake, statement: str, time_zone: str) -> Rows:
     from mysql_mimic.errors import MysqlError
 
-    from orderwire.sql.engine import SqlEngine
-    from orderwire.sql.session import SqlSession
+    from orderwire.server.sql.engine import SqlEngine
+    from orderwire.server.sql.session import SqlSession
 
     logging.getLogger("sqlglot").setLevel(logging.CRITICAL)
     engine = SqlEngine(lake, UNLIMITED, given_memory_mib())

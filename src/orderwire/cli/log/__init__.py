@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
-from orderwire.aio.storage.repair import Decisions, RepairReport, repair_directory
+from orderwire.base import OrderwireError
+from orderwire.broker.storage.repair import Decisions, RepairReport, repair_directory
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json
-from orderwire.kernel import OrderwireError
 
 _STATES = {
     "missing": "are missing here; the broker requests them from the other replicas",

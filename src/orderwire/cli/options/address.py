@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from orderwire.aio.net.deployment import ADDRESS_VARIABLE
+from orderwire.net.deployment import ADDRESS_VARIABLE
 
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}(/[A-Za-z0-9._-]+)*")
 

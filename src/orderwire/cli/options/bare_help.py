@@ -14,8 +14,8 @@ from unittest.mock import MagicMock
 
 import click
 
+from orderwire.base.extras import EXTRAS
 from orderwire.cli.shell.help import HELP_ALL, full_help
-from orderwire.kernel.extras import EXTRAS
 
 
 class _Placeholder(MagicMock):

@@ -9,13 +9,13 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.aio.net.renewal import TlsFiles
+from orderwire.base import LocalProtocolError
+from orderwire.base.text import decode_text
 from orderwire.broker.security.credentials import Mechanism, check_user, prepared
 from orderwire.broker.security.guard import SecuritySettings
 from orderwire.cli.options.protection import FILE
 from orderwire.cli.shell.output import progress
-from orderwire.kernel import LocalProtocolError
-from orderwire.kernel.text import decode_text
+from orderwire.net.renewal import TlsFiles
 
 DEFAULT_SUPER_USER = "User:admin"
 _USERS_FILE_BYTES_MAX = 1 << 20

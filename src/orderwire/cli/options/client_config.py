@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from orderwire.base.text import decode_text
 from orderwire.cli.options.protection import FILE
-from orderwire.kernel.text import decode_text
 
 if TYPE_CHECKING:
     from orderwire.pipeline.analysis.named_source import Named

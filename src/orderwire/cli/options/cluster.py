@@ -7,14 +7,14 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.aio.net.addresses import split_address
-from orderwire.aio.server.cluster_member import ClusterOptions
-from orderwire.aio.server.history_options import HistoryOptions
-from orderwire.aio.zookeeper.access import SESSION_MS_MIN
+from orderwire.base import NS_PER_MS
+from orderwire.broker.server.cluster_member import ClusterOptions
+from orderwire.broker.server.history_options import HistoryOptions
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.protection import FILE, credentials
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
-from orderwire.kernel import NS_PER_MS
+from orderwire.net.addresses import split_address
+from orderwire.net.zookeeper.access import SESSION_MS_MIN
 
 _MEMBERS_ONLY = (
     "zookeeper_ca",

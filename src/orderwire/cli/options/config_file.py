@@ -13,9 +13,9 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from orderwire.base.paths import is_url
+from orderwire.base.text import decode_text
 from orderwire.cli.shell.help import SectionedCommand
-from orderwire.kernel.paths import is_url
-from orderwire.kernel.text import decode_text
 
 BYTES_MAX = 1 << 20
 CONFIG_PATH = "orderwire.config"

@@ -8,7 +8,7 @@ import click
 import msgspec
 
 from orderwire.cli.options.protection import FILE, credentials
-from orderwire.participant.discovery.backbone import Backbone
+from orderwire.messaging.discovery.backbone import Backbone
 
 NAMED = "BACKBONE=HOST:PORT"
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import click
 
+from orderwire.base import LocalProtocolError
 from orderwire.cli.options.server import is_monitored
-from orderwire.kernel import LocalProtocolError
-from orderwire.web.gauges.selection import SERIES_MAX, GaugeSelection
+from orderwire.server.console.gauges.selection import SERIES_MAX, GaugeSelection
 
 
 def gauge_options(command: Callable[..., Any]) -> Callable[..., Any]:

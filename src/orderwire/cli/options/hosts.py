@@ -5,9 +5,9 @@ from pathlib import Path
 import click
 import msgspec
 
-from orderwire.aio.launch.hosts import CLUSTER_OPTIONS_FILE
-from orderwire.aio.net.deployment import resolve
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
+from orderwire.net.deployment import resolve
+from orderwire.server.hosts import CLUSTER_OPTIONS_FILE
 
 
 def _load(context: click.Context, _: click.Parameter, data: Path | None) -> None:

@@ -9,15 +9,16 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.aio.net.addresses import PORT_MAX
+from orderwire.base import LocalProtocolError
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.gateways import GatewayOptions, gateway_options
 from orderwire.cli.options.paths import StoragePath, holds_data
 from orderwire.cli.options.protection import credentials, protected
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.shell.output import progress
-from orderwire.kernel import LocalProtocolError
-from orderwire.ordering.catalog import ALGORITHMS
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
+from orderwire.messaging.qos import DEFAULT_GROUP
+from orderwire.net.addresses import PORT_MAX
 from orderwire.participant import (
     DeltaCausal,
     Dropped,
@@ -29,7 +30,6 @@ from orderwire.participant import (
     Trace,
     Unordered,
 )
-from orderwire.participant.qos import DEFAULT_GROUP
 
 ORDERS = ("delta-causal", "fifo", "unordered", "selective-total")
 """Any other name in the catalog of ordering algorithms is accepted too."""

@@ -8,12 +8,12 @@ from typing import Any
 
 import click
 
-from orderwire.aio.net.addresses import is_loopback, join_address, split_address
-from orderwire.aio.server.listener import Listener
+from orderwire.base import LocalProtocolError
 from orderwire.broker.security.credentials import Mechanism
+from orderwire.broker.server.listener import Listener
 from orderwire.cli.options.broker_security import server_tls
 from orderwire.cli.options.config_file import TableOption, text_of, unknown_key
-from orderwire.kernel import LocalProtocolError
+from orderwire.net.addresses import is_loopback, join_address, split_address
 
 _KEYS = dict.fromkeys(("name", "listen", "advertise", "tls-cert", "tls-key", "sasl", "insecure"))
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")

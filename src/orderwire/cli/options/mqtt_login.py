@@ -8,9 +8,9 @@ from urllib.parse import unquote, urlsplit
 
 import click
 
-from orderwire.aio.net.addresses import is_loopback
+from orderwire.base.text import decode_text
 from orderwire.cli.shell.output import progress
-from orderwire.kernel.text import decode_text
+from orderwire.net.addresses import is_loopback
 
 PASSWORD_VARIABLE = "ORDERWIRE_MQTT_PASSWORD"
 _PASSWORD_FILE_BYTES_MAX = 65_536

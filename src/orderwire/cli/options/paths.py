@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from orderwire.kernel.paths import UnsupportedLocationError, is_url, local_path
+from orderwire.base.paths import UnsupportedLocationError, is_url, local_path
 
 OVERWRITE = click.option("--overwrite", is_flag=True, help="Replace existing output files.")
 
@@ -42,7 +42,7 @@ class StoragePath(_LocalPath):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return an s3:// URL as text, and anything else as `click.Path` does."""
         if is_url(value):
-            from orderwire.tabular.locations import S3Path, locate  # imports Arrow
+            from orderwire.base.tabular.locations import S3Path, locate  # imports Arrow
 
             try:
                 if isinstance(location := locate(value), S3Path):

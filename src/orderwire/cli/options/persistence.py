@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 import click
 
-from orderwire.persistence.durability import (
+from orderwire.records.durability import (
     MODES,
     PARTITIONS_MAX,
     RECORD_BYTES_LIMIT,

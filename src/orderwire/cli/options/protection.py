@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
-from orderwire.aio.net.addresses import is_loopback, split_address
-from orderwire.aio.net.tls import Credentials, why_invalid
-from orderwire.kernel import LocalProtocolError
+from orderwire.base import LocalProtocolError
+from orderwire.net.addresses import is_loopback, split_address
+from orderwire.net.tls import Credentials, why_invalid
 
 FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 

@@ -10,11 +10,11 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.aio.monitoring.families import MetricSource
+from orderwire.base import LocalProtocolError
 from orderwire.cli.options.config_file import ConfiguredCommand
 from orderwire.cli.shell.output import log_to_stderr, progress
 from orderwire.cli.shell.running import become_permanent
-from orderwire.kernel import LocalProtocolError
+from orderwire.net.monitoring.families import MetricSource
 
 _LOG = logging.getLogger(__name__)
 
@@ -106,8 +106,8 @@ class _ServerCommand(ConfiguredCommand):
             if self._has_temporary_files:
                 become_permanent()
             if settings["http"] is not None:
-                from orderwire.aio.monitoring.monitor import Monitor  # needs prometheus-client
-                from orderwire.aio.net import renewal
+                from orderwire.net import renewal
+                from orderwire.net.monitoring.monitor import Monitor  # needs prometheus-client
 
                 try:
                     started = Monitor(settings["http"], renewal.loaded)

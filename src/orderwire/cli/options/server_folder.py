@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 import click
 from click.core import ParameterSource
 
-from orderwire.aio.net.addresses import is_wildcard, join_address, loopback_of, split_address
+from orderwire.base import LocalProtocolError
 from orderwire.cli.options.client_config import read_properties
 from orderwire.cli.options.config_file import parse_toml
-from orderwire.kernel import LocalProtocolError
+from orderwire.net.addresses import is_wildcard, join_address, loopback_of, split_address
 
 UP_FILE = "up.toml"
 BROKER_FILE = "broker.toml"

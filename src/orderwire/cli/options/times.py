@@ -5,8 +5,8 @@ from datetime import UTC, datetime, timedelta, tzinfo
 
 import click
 
-from orderwire.kernel import NS_PER_MS, NS_PER_S, NS_PER_US
-from orderwire.kernel.timestamps import parse_iso, zone_named
+from orderwire.base import NS_PER_MS, NS_PER_S, NS_PER_US
+from orderwire.base.timestamps import parse_iso, zone_named
 
 TIME_HELP = "TIME is ISO 8601, in UTC unless it has an offset, or milliseconds since 1970."
 ZONE = "orderwire.time_zone"

@@ -7,10 +7,10 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.aio.zookeeper.access import ZookeeperAccess
+from orderwire.base import LocalProtocolError
+from orderwire.base.text import decode_text
 from orderwire.cli.options.protection import FILE
-from orderwire.kernel import LocalProtocolError
-from orderwire.kernel.text import decode_text
+from orderwire.net.zookeeper.access import ZookeeperAccess
 
 
 class ZookeeperOptions(msgspec.Struct, frozen=True, kw_only=True):

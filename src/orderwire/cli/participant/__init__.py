@@ -14,7 +14,9 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.aio.waiting import first_of
+from orderwire.base import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
+from orderwire.base.parsing import UNREADABLE
+from orderwire.base.text import is_utf8
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.decoding import DisplayDecoder
 from orderwire.cli.shell.help import SectionedCommand
@@ -22,14 +24,12 @@ from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
 from orderwire.cli.shell.output import EXIT_GOOD, emit_json, escape_controls, progress
 from orderwire.cli.shell.pubsub import joined, report_incompatible, wait_for_readers
 from orderwire.cli.shell.running import run_until_stopped
-from orderwire.kernel import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
-from orderwire.kernel.parsing import UNREADABLE
-from orderwire.kernel.text import is_utf8
+from orderwire.messaging.persistent.spool_writer import SpoolWriter
+from orderwire.messaging.subscriber.commands import subscribe
+from orderwire.net.waiting import first_of
 from orderwire.participant import Sample, Topic, Writer
-from orderwire.participant.persistent.spool_writer import SpoolWriter
-from orderwire.participant.subscriber.commands import subscribe
-from orderwire.persistence.durability import Volatile
-from orderwire.schemas import json_text
+from orderwire.records.durability import Volatile
+from orderwire.records.schemas import json_text
 
 LINES_WAITING_MAX = 1_000
 """Lines read from standard input and not written yet."""

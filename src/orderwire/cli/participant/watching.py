@@ -12,13 +12,13 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from orderwire.aio.net.addresses import join_address
+from orderwire.base import NS_PER_MS
+from orderwire.base.patterns import Pattern
 from orderwire.cli.shell.output import emit_json, plain_console
-from orderwire.discovery.maps import EndpointData, EndpointKind
-from orderwire.kernel import NS_PER_MS
-from orderwire.kernel.patterns import Pattern
+from orderwire.messaging.discovery.core.maps import EndpointData, EndpointKind
+from orderwire.messaging.samples import DiscoveryCounters
+from orderwire.net.addresses import join_address
 from orderwire.participant import ForeignPeer, Participant
-from orderwire.participant.samples import DiscoveryCounters
 
 LOOK_S = 0.2
 """The polling interval. Output is printed or redrawn only after a change."""

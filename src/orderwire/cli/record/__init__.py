@@ -7,7 +7,9 @@ from pathlib import Path
 import click
 import msgspec
 
-from orderwire.aio.waiting import first_of
+from orderwire.base.extras import optional_imports
+from orderwire.base.paths import local_path
+from orderwire.base.patterns import Patterns
 from orderwire.cli.options.joining import Joining, joins_group, tell_drop
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.times import TIME_HELP, time_ns
@@ -18,12 +20,10 @@ from orderwire.cli.shell.names import EXCLUDE, WILDCARDS_HELP, bridged_name, rea
 from orderwire.cli.shell.output import EXIT_GOOD, emit_json, progress
 from orderwire.cli.shell.pubsub import joined, report_incompatible
 from orderwire.cli.shell.running import run_until_stopped
-from orderwire.kernel.extras import optional_imports
-from orderwire.kernel.paths import local_path
-from orderwire.kernel.patterns import Patterns
+from orderwire.messaging.recording import RecordingError, RecordingWriter
+from orderwire.messaging.subscriber.commands import adopt_writers, subscribe
+from orderwire.net.waiting import first_of
 from orderwire.participant import Dropped, Fifo, Order, Sample
-from orderwire.participant.recording import RecordingError, RecordingWriter
-from orderwire.participant.subscriber.commands import adopt_writers, subscribe
 
 FLUSH_INTERVAL_S = 1.0
 """A crash costs at most what was read in this time."""
@@ -105,7 +105,7 @@ def command(
             raise click.UsageError("--count and --seconds cannot be combined with --start or --end")
         with optional_imports():
             from orderwire.cli.record.window import save_window
-            from orderwire.incidents.excerpt import ExcerptRequest
+            from orderwire.recorder.incidents.excerpt import ExcerptRequest
 
         read = [*map(bridged_name, patterns)]
         left_out = [*map(bridged_name, excluded)]

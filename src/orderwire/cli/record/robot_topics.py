@@ -3,9 +3,9 @@
 import click
 from msgspec.structs import replace
 
-from orderwire.kernel.names import escape, is_name
+from orderwire.base.names import escape, is_name
 from orderwire.participant import Sample
-from orderwire.persistence.records import PREFIX_HEADER
+from orderwire.records.records import PREFIX_HEADER
 
 
 class RobotTopics:

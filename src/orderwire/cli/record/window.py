@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 import click
 
-from orderwire.aio.net.deployment import ADDRESS_VARIABLE, address_from_environment
+from orderwire.base import NS_PER_S, LocalProtocolError, OrderwireError
+from orderwire.base.files import replacing
 from orderwire.cli.options.joining import Joining
 from orderwire.cli.options.paths import check_output
 from orderwire.cli.options.times import check_window, time_text
@@ -15,12 +16,11 @@ from orderwire.cli.record.robot_topics import RobotTopics
 from orderwire.cli.shell.gap_output import gap_json, gap_table, gap_totals, has_only_startups
 from orderwire.cli.shell.mcap_files import McapRecorder
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit_json, progress
-from orderwire.incidents.excerpt import END_WAIT_S, Excerpt, ExcerptRequest, read_window
-from orderwire.kernel import NS_PER_S, LocalProtocolError, OrderwireError
-from orderwire.kernel.files import replacing
+from orderwire.net.deployment import ADDRESS_VARIABLE, address_from_environment
 from orderwire.participant import Fifo
-from orderwire.persistence.bridged import is_latched
-from orderwire.recorder.upload.brokers import Brokers
+from orderwire.recorder.incidents.excerpt import END_WAIT_S, Excerpt, ExcerptRequest, read_window
+from orderwire.records.bridged import is_latched
+from orderwire.spool.upload.brokers import Brokers
 
 DISPLACED_NS = NS_PER_S
 """A log time that replay order raises by more than this causes a warning."""

@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
+from orderwire.base.text import decode_text
 from orderwire.cli.shell.output import escape_controls, progress
-from orderwire.kernel.text import decode_text
-from orderwire.schemas import Schema, SchemaError, jsonable
+from orderwire.records.schemas import Schema, SchemaError, jsonable
 
 _WARNINGS_MAX = 100
 

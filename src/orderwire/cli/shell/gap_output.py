@@ -6,8 +6,8 @@ from typing import Any
 
 from orderwire.cli.options.times import time_text
 from orderwire.cli.shell.output import escape_controls
-from orderwire.persistence.status.gaps import Explanation, Gap
 from orderwire.pipeline.account.startups import summed, with_summed_startups
+from orderwire.records.status.gaps import Explanation, Gap
 
 LINES_MAX = 200
 STARTUP_LINES_MAX = 20

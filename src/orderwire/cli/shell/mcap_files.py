@@ -9,19 +9,19 @@ from typing import NamedTuple
 
 import msgspec
 
-from orderwire.bags.blocks import SampleDetails
-from orderwire.bags.layout import QOS, ROBOT, TYPE_HASH, BagChannel, BagError
-from orderwire.bags.recorder import DURABILITY, ORDER, McapWriter, without_includes
-from orderwire.bags.transforms import child_frames, is_transforms
-from orderwire.bridges.adapter import is_last_value
-from orderwire.kernel import parsed
-from orderwire.kernel.extras import optional_imports
+from orderwire.base import parsed
+from orderwire.base.extras import optional_imports
+from orderwire.messaging.recording import decode_order
 from orderwire.participant import Fifo, Order, Sample, Topic, TransientLocal, Volatile
-from orderwire.participant.recording import decode_order
-from orderwire.persistence.bridged import published_ns
-from orderwire.persistence.records import TYPE_HASH_HEADER
-from orderwire.schemas import Schema
-from orderwire.schemas.type_hashes import is_type_hash
+from orderwire.recorder.adapter import is_last_value
+from orderwire.records.bags.blocks import SampleDetails
+from orderwire.records.bags.layout import QOS, ROBOT, TYPE_HASH, BagChannel, BagError
+from orderwire.records.bags.recorder import DURABILITY, ORDER, McapWriter, without_includes
+from orderwire.records.bags.transforms import child_frames, is_transforms
+from orderwire.records.bridged import published_ns
+from orderwire.records.records import TYPE_HASH_HEADER
+from orderwire.records.schemas import Schema
+from orderwire.records.schemas.type_hashes import is_type_hash
 from orderwire.trace.sinks import Closing
 
 DEPTH_MAX = 1_024

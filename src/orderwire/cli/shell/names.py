@@ -2,8 +2,8 @@
 
 import click
 
+from orderwire.base.names import topic_name
 from orderwire.cli.shell.output import progress
-from orderwire.kernel.names import topic_name
 
 WILDCARDS_HELP = "* or + is one level, ** or # any number"
 _MQTT_WILDCARDS = {"+": "*", "#": "**"}

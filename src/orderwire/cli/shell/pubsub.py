@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator, Collection, Sequence
 from importlib.util import find_spec
 
 from orderwire.cli.shell.output import escape_controls, progress
+from orderwire.messaging.metrics import start_monitor
+from orderwire.messaging.subscriber.commands import opened
 from orderwire.participant import Participant, Reader, Writer
-from orderwire.participant.metrics import start_monitor
-from orderwire.participant.subscriber.commands import opened
-from orderwire.persistence.names import kafka_name, topic_name
-from orderwire.recorder.upload.brokers import REQUEST_S, kafka
+from orderwire.records.names import kafka_name, topic_name
+from orderwire.spool.upload.brokers import REQUEST_S, kafka
 
 INCOMPATIBLE_CHECK_S = 0.1
 SILENT_WAIT_S = 1.0

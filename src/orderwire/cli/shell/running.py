@@ -9,8 +9,7 @@ from typing import Any
 
 import click
 
-from orderwire.cli.shell.output import EXIT_FAILED, printable
-from orderwire.kernel.errors import (
+from orderwire.base.errors import (
     BufferFullError,
     ClosedError,
     MembershipLostError,
@@ -21,6 +20,7 @@ from orderwire.kernel.errors import (
     SettingsProblem,
     ValidityPeriodError,
 )
+from orderwire.cli.shell.output import EXIT_FAILED, printable
 
 _LOG = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ def run_until_stopped(work: Callable[[asyncio.Event], Coroutine[Any, Any, int]])
 
 def become_permanent() -> None:
     """Keep the running command's temporary files where no cleaning of /tmp reaches them."""
-    from orderwire.kernel.scratch import leave_shared_temporary_folder
+    from orderwire.base.scratch import leave_shared_temporary_folder
 
     if getattr(click.get_current_context().find_root().command, "owns_process", False):
         try:

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 import click
 import msgspec
 
-from orderwire.aio.net.kafka_reader import WHOLE, KafkaReader, key_of
+from orderwire.base import NS_PER_MS, OrderwireError
+from orderwire.base.sizes import size_text
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
@@ -24,18 +25,17 @@ from orderwire.cli.shell.decoding import DisplayDecoder
 from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
 from orderwire.cli.topic.retention import AGE_KEYS, warn_of_restore
-from orderwire.kernel import NS_PER_MS, OrderwireError
-from orderwire.kernel.sizes import size_text
-from orderwire.persistence.names import ALIASES_TOPIC, any_name, kafka_name
-from orderwire.persistence.schemas import LogSchemas
-from orderwire.persistence.shared_topics import SharedName
-from orderwire.persistence.stopped_brokers import list_topics
+from orderwire.kafka.clients.reader import WHOLE, KafkaReader, key_of
 from orderwire.pipeline.decoding.csv_header import with_csv_header
-from orderwire.schemas import json_text
+from orderwire.records.names import ALIASES_TOPIC, any_name, kafka_name
+from orderwire.records.schema_topic import LogSchemas
+from orderwire.records.schemas import json_text
+from orderwire.records.shared_topics import SharedName
+from orderwire.records.stopped_brokers import list_topics
 
 if TYPE_CHECKING:
-    from orderwire.aio.net.kafka_groups import GroupClient
     from orderwire.cli.topic.losses import TopicLosses
+    from orderwire.kafka.clients.groups import GroupClient
 
 REQUEST_SECONDS = 15.0
 """How long an administrative request may take."""
@@ -75,8 +75,8 @@ class Servers(msgspec.Struct, frozen=True):
     @contextmanager
     def groups(self) -> Iterator["GroupClient"]:
         """Yield a client for consumer groups, whose failures raise click.ClickException."""
-        from orderwire.aio.net.kafka_connection import KafkaRequestError
-        from orderwire.aio.net.kafka_groups import GroupClient
+        from orderwire.kafka.clients.connection import KafkaRequestError
+        from orderwire.kafka.clients.groups import GroupClient
 
         _admin(self)  # librdkafka validates the settings
         settings = {"bootstrap.servers": self.bootstrap} | self.more
@@ -115,7 +115,7 @@ def _results(
     """Send an admin request, and repeat it while a broker restarts. Raises click.ClickException."""
     from confluent_kafka import KafkaException
 
-    from orderwire.recorder.upload.brokers import answered, repeated
+    from orderwire.spool.upload.brokers import answered, repeated
 
     def attempt() -> dict[Any, T]:
         return {key: answered(it.result(REQUEST_SECONDS)) for key, it in request().items()}
@@ -173,7 +173,7 @@ def _sizes(admin: Any, servers: Servers) -> dict[tuple[str, int], int]:
     """Return the bytes of each partition's largest replica, as far as the brokers report them."""
     from confluent_kafka import KafkaException
 
-    from orderwire.web.direct_requests import log_sizes
+    from orderwire.server.console.direct_requests import log_sizes
 
     sizes: dict[tuple[str, int], int] = {}
     with suppress(KafkaException):

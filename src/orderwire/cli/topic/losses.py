@@ -4,8 +4,8 @@ from collections.abc import Mapping
 
 import click
 
-from orderwire.aio.net.kafka_reader import Key, key_of
 from orderwire.cli.shell.output import progress
+from orderwire.kafka.clients.reader import Key, key_of
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.log.kafka_client import FIXED_SETTINGS, KafkaClient, Polled
 from orderwire.pipeline.log.offsets import OffsetRange, TopicPartition, refuse_unanswered

@@ -8,7 +8,7 @@ from typing import Any
 
 from orderwire.broker.retention_clock import HOLD_MS, SINCE_RESTORE_KEY
 from orderwire.cli.shell.output import progress
-from orderwire.persistence.stopped_brokers import list_topics
+from orderwire.records.stopped_brokers import list_topics
 
 AGE_KEYS = frozenset({"cleanup.policy", "retention.ms", "delete.retention.ms"})
 """The settings that decide at which age a record is deleted."""

@@ -8,24 +8,7 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from orderwire.aio.cluster.health import summary
-from orderwire.aio.launch.console import CONSOLE_LISTEN, start_console
-from orderwire.aio.launch.host_list import find_own_host
-from orderwire.aio.launch.hosts import HostSupervisor
-from orderwire.aio.launch.lake_disks import LakeDisks
-from orderwire.aio.launch.orphans import await_orphans
-from orderwire.aio.launch.reserve import explaining_full_disk
-from orderwire.aio.launch.supervisor import Supervisor, SupervisorSettings
-from orderwire.aio.net.addresses import (
-    is_loopback,
-    is_wildcard,
-    join_address,
-    looked_up,
-    split_address,
-)
-from orderwire.aio.net.deployment import ADDRESS_VARIABLE, Deployment
-from orderwire.aio.waiting import first_of
-from orderwire.aio.zookeeper.access import ZookeeperAccess
+from orderwire.broker.cluster.health import summary
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.options.broker_security import DEFAULT_SUPER_USER, login_options, read_users
 from orderwire.cli.options.dialect import only_mysql
@@ -38,7 +21,24 @@ from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_unti
 from orderwire.cli.up.bridges import checked_bridges
 from orderwire.cli.up.ingests import checked_ingests
 from orderwire.cli.up.sql import checked_sql
-from orderwire.web.gauges.selection import SERIES_MAX
+from orderwire.net.addresses import (
+    is_loopback,
+    is_wildcard,
+    join_address,
+    looked_up,
+    split_address,
+)
+from orderwire.net.deployment import ADDRESS_VARIABLE, Deployment
+from orderwire.net.waiting import first_of
+from orderwire.net.zookeeper.access import ZookeeperAccess
+from orderwire.server.console.gauges.selection import SERIES_MAX
+from orderwire.server.console_process import CONSOLE_LISTEN, start_console
+from orderwire.server.host_list import find_own_host
+from orderwire.server.hosts import HostSupervisor
+from orderwire.server.lake_disks import LakeDisks
+from orderwire.server.orphans import await_orphans
+from orderwire.server.reserve import explaining_full_disk
+from orderwire.server.supervisor import Supervisor, SupervisorSettings
 
 LEADERS_S = 20.0
 """How long to wait for every partition to have a leader; longer than a broker's session."""

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import click
 
-from orderwire.aio.launch.supervisor import Supervisor
+from orderwire.base.extras import advice, modules_of
 from orderwire.cli.up.service_files import checked_files, require_client_config, service_name
-from orderwire.kernel.extras import advice, modules_of
+from orderwire.server.supervisor import Supervisor
 
 
 class SupervisedBridge(NamedTuple):

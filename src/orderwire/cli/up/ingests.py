@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 import click
 
-from orderwire.aio.launch.supervisor import Supervisor
+from orderwire.base.extras import advice
+from orderwire.base.java import find_java
 from orderwire.cli.up.service_files import checked_files, require_client_config, service_name
-from orderwire.kernel.extras import advice
-from orderwire.kernel.java import find_java
+from orderwire.server.supervisor import Supervisor
 
 
 class SupervisedIngest(NamedTuple):

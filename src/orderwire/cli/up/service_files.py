@@ -6,7 +6,7 @@ from typing import TypeVar
 
 import click
 
-from orderwire.kernel.java import JavaMissingError
+from orderwire.base.java import JavaMissingError
 
 _Service = TypeVar("_Service")
 

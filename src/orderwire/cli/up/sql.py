@@ -8,10 +8,10 @@ from typing import NamedTuple
 import click
 from click.core import ParameterSource
 
-from orderwire.aio.launch.console import client_options
-from orderwire.aio.launch.supervisor import Supervisor, SupervisorSettings
-from orderwire.aio.net.addresses import join_address, looked_up, split_address
-from orderwire.kernel.extras import advice
+from orderwire.base.extras import advice
+from orderwire.net.addresses import join_address, looked_up, split_address
+from orderwire.server.console_process import client_options
+from orderwire.server.supervisor import Supervisor, SupervisorSettings
 
 _FROM_CONSOLE = {
     "--https-cert": "--tls-cert",

@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
-from orderwire.aio.launch.service import ChildError
 from orderwire.demo.cell.messages import ALL_TOPICS, CELSIUS_MAX, Shift
 from orderwire.pipeline import Lake, TopicSource, causal_past, ingest_table
+from orderwire.server.service import ChildError
 
 TABLE = "cell"
 GAPS_PAGE = "gaps.html"

@@ -4,10 +4,10 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
+from orderwire.audit.pages.html import Headline, Section, Table
+from orderwire.audit.pages.style import ALARM, GREY, INK, ORDERED, save, styled
+from orderwire.base import NS_PER_S
 from orderwire.demo.cell.incident import GAPS_PAGE, Incident, incident_failures
-from orderwire.kernel import NS_PER_S
-from orderwire.report.html import Headline, Section, Table
-from orderwire.report.style import ALARM, GREY, INK, ORDERED, save, styled
 
 
 def incident_verdicts(incident: Incident) -> list[Headline]:

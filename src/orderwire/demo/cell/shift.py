@@ -7,12 +7,12 @@ from pathlib import Path
 
 import msgspec
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.demo.cell.devices import DOMAIN, Cell
 from orderwire.demo.cell.messages import Shift
 from orderwire.demo.cell.uplink import DemoUplink
 from orderwire.demo.children import Parent
 from orderwire.demo.conference import open_domain
+from orderwire.server.broker import BrokerProcess
 
 _CYCLE_S = 0.1
 

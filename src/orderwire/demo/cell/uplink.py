@@ -3,8 +3,8 @@
 import asyncio
 from contextlib import suppress
 
-from orderwire.aio.net.accepting import accept_no_more
-from orderwire.aio.net.forwarding import copy_stream
+from orderwire.net.accepting import accept_no_more
+from orderwire.net.forwarding import copy_stream
 
 _HOST = "127.0.0.1"
 

@@ -3,7 +3,7 @@
 Terms:
 
 - A *source* is a bridge or participant, by name. A *run* lasts from one of its starts to its end.
-  Its *status records* announce the samples that it has written or dropped (`persistence.status`).
+  Its *status records* announce the samples that it has written or dropped (`records.status`).
 - A *stream* is one writer's samples, numbered from 1 (`streams`). A *plain record* belongs to no
   stream, and its offset serves as its number.
 - A *span* is a range of numbers, with a time and an offset at each end. A *series* identifies the

@@ -13,11 +13,11 @@ from typing import IO
 from msgspec import field
 from msgspec.structs import replace
 
-from orderwire.persistence.status.fold import StatusFold, TopicStatus
-from orderwire.persistence.status.records import StatusRecord
 from orderwire.pipeline.account.readings import past_runs
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.sequences import packing
+from orderwire.records.status.fold import StatusFold, TopicStatus
+from orderwire.records.status.records import StatusRecord
 
 UNSAVED_RUNS_MAX = 2_000
 """More changed runs wait in a temporary file, as when a new ingest reads years of status."""

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
-from orderwire.persistence.status.records import StreamStatus
+from orderwire.base.tabular.locations import locate
 from orderwire.pipeline.account import horizon
 from orderwire.pipeline.account.dead_letters import DeadLetters, RowFile
 from orderwire.pipeline.account.evidence import Withheld
@@ -25,7 +25,7 @@ from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.delta_log import data_file_sizes
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.tabular.locations import locate
+from orderwire.records.status.records import StreamStatus
 
 _NAMES_MAX = 5
 

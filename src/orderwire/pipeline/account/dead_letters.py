@@ -18,9 +18,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel.names import overlap
-from orderwire.persistence.enrolled import owner_of
-from orderwire.persistence.names import split_key
+from orderwire.base.names import overlap
 from orderwire.pipeline.account.evidence import LetterRun, shown_topic
 from orderwire.pipeline.decoding.kinds import METADATA
 from orderwire.pipeline.sequences.arrivals import groups
@@ -28,6 +26,8 @@ from orderwire.pipeline.sequences.numbering import COLUMNS, numbered
 from orderwire.pipeline.sequences.scans import DataFile, RunTasks, record_columns
 from orderwire.pipeline.sequences.spans import NO_TIME, Series, Span
 from orderwire.pipeline.storage.parts import file_batches, file_columns
+from orderwire.records.enrolled import owner_of
+from orderwire.records.names import split_key
 
 ROWS_MAX = 5_000_000
 """The most rows that a query reads to find the ends of runs."""

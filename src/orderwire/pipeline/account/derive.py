@@ -4,10 +4,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.kernel.names import overlap
-from orderwire.persistence.status.gaps import Gap, kept_patterns
-from orderwire.persistence.status.runs import StatusSource
+from orderwire.base import NS_PER_MS
+from orderwire.base.names import overlap
 from orderwire.pipeline.account.amendments.backfills import with_backfills
 from orderwire.pipeline.account.evidence import Evidence, announced_streams
 from orderwire.pipeline.account.publishers import refined
@@ -15,6 +13,8 @@ from orderwire.pipeline.account.report import Assumption, Coverage, GapReport
 from orderwire.pipeline.account.sources import SourceAccount
 from orderwire.pipeline.account.topics import IngestedSamples, TopicAccount
 from orderwire.pipeline.sequences.spans import NO_TIME, Numbers, Series, Span, has_expired, joined
+from orderwire.records.status.gaps import Gap, kept_patterns
+from orderwire.records.status.runs import StatusSource
 
 
 def derive(evidence: Evidence) -> GapReport:

@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from orderwire.persistence.enrolled import owner_of
-from orderwire.persistence.names import parse_shared
-from orderwire.persistence.status.gaps import Gap, State
-from orderwire.persistence.status.records import Drop, StreamStatus
-from orderwire.persistence.status.runs import StatusSource
 from orderwire.pipeline.sequences.spans import Numbers, Series, Span
+from orderwire.records.enrolled import owner_of
+from orderwire.records.names import parse_shared
+from orderwire.records.status.gaps import Gap, State
+from orderwire.records.status.records import Drop, StreamStatus
+from orderwire.records.status.runs import StatusSource
 
 
 class SettledSurvey(msgspec.Struct, frozen=True, array_like=True):

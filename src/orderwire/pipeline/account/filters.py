@@ -6,10 +6,10 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from orderwire.kernel.names import EMPTY, overlap
-from orderwire.persistence.names import spellings, topic_name
-from orderwire.persistence.status.gaps import Gap, TopicScope
+from orderwire.base.names import EMPTY, overlap
 from orderwire.pipeline.account.report import GapReport
+from orderwire.records.names import spellings, topic_name
+from orderwire.records.status.gaps import Gap, TopicScope
 
 
 def select(

@@ -7,7 +7,8 @@ from time import time_ns
 
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS
+from orderwire.base import NS_PER_MS
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.account.amendments.bag_entries import backfills_of
 from orderwire.pipeline.account.evidence import Backfill
 from orderwire.pipeline.errors import LakeError
@@ -25,7 +26,6 @@ from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.objects import read_file
 from orderwire.pipeline.storage.staged_files import Extent, find_extents
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.tabular.locations import Location
 
 
 class Holdings:

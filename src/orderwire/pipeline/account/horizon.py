@@ -6,10 +6,10 @@ The scope is the table, or else one selection, because several ingests share `ra
 
 import msgspec
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
+from orderwire.base.tabular.locations import Location, put
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.sequences.packing import FOLDER
-from orderwire.tabular.locations import Location, put
 
 VERSION = 1
 WHOLE_TABLE = "table"

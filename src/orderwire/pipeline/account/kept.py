@@ -3,15 +3,15 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
-from orderwire.kernel.intervals import Interval, difference
-from orderwire.kernel.names import overlap
-from orderwire.persistence.status.records import (
+from orderwire.base.intervals import Interval, difference
+from orderwire.base.names import overlap
+from orderwire.pipeline.account.evidence import shown_topic
+from orderwire.records.status.records import (
     ENDED_STREAMS_MAX,
     OVERWRITTEN,
     KeptInterval,
 )
-from orderwire.persistence.status.runs import Run, StatusSource
-from orderwire.pipeline.account.evidence import shown_topic
+from orderwire.records.status.runs import Run, StatusSource
 
 
 def unrequested(source: StatusSource) -> Iterator[KeptInterval]:

@@ -5,9 +5,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.names import kafka_name
-from orderwire.persistence.status.gaps import Gap
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.account import horizon
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.contents import IngestContents
@@ -33,6 +31,8 @@ from orderwire.pipeline.sequences.spans import Series
 from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
+from orderwire.records.names import kafka_name
+from orderwire.records.status.gaps import Gap
 
 READ_ATTEMPTS_MAX = 4
 """The maintenance of a running ingest may delete a file that is about to be read."""

@@ -22,7 +22,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS
+from orderwire.base import NS_PER_MS
+from orderwire.base.tabular.locations import locate, parquet_dataset
 from orderwire.pipeline.account.holdings import Holdings, changed
 from orderwire.pipeline.account.trimming import AccountTrimming
 from orderwire.pipeline.journal.journal import EVENTS, CommitJournal
@@ -46,7 +47,6 @@ from orderwire.pipeline.sequences.packing import CorruptAccountError
 from orderwire.pipeline.sequences.scans import DataFile, scan
 from orderwire.pipeline.sequences.segments import Account, Segments, load_erased
 from orderwire.pipeline.sequences.spans import NO_TIME, Kind, Series, Span
-from orderwire.tabular.locations import locate, parquet_dataset
 
 _LOG = logging.getLogger(__name__)
 _States = Mapping[str, IngestCommit]

@@ -7,11 +7,11 @@ result for a DataFrame has no coverage, so every such stream must be part of a g
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.status.gaps import Gap
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.account.evidence import Evidence, announced_streams, shown_topic
 from orderwire.pipeline.account.report import Coverage, unknown
 from orderwire.pipeline.sequences.spans import NO_TIME, Span
+from orderwire.records.status.gaps import Gap
 
 STATUS_MISSING = "status_missing"
 

@@ -10,11 +10,11 @@ from math import inf
 
 from msgspec.structs import replace
 
-from orderwire.kernel.names import overlap
-from orderwire.persistence.status.gaps import Gap
+from orderwire.base.names import overlap
 from orderwire.pipeline.account.evidence import AccountHole
 from orderwire.pipeline.account.topics import DELETED
 from orderwire.pipeline.sequences.spans import Span, joined, without
+from orderwire.records.status.gaps import Gap
 
 _DOWNTIMES = ("killed", "stopped", "shutdown")
 

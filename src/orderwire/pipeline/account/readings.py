@@ -17,16 +17,16 @@ from collections.abc import Iterable, Iterator
 import msgspec
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.status.fold import StatusFold, TopicStatus
-from orderwire.persistence.status.records import StreamStatus
-from orderwire.persistence.status.runs import REPLACED_RUNS_KEPT, Run, StatusSource
-from orderwire.persistence.status.topics import COMMON_TOPIC, source_of
+from orderwire.base import NS_PER_MS
+from orderwire.base.tabular.locations import Location, put
 from orderwire.pipeline.account.evidence import SettledSurvey
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.sequences import packing
 from orderwire.pipeline.sequences.spans import has_expired
-from orderwire.tabular.locations import Location, put
+from orderwire.records.status.fold import StatusFold, TopicStatus
+from orderwire.records.status.records import StreamStatus
+from orderwire.records.status.runs import REPLACED_RUNS_KEPT, Run, StatusSource
+from orderwire.records.status.topics import COMMON_TOPIC, source_of
 
 LIST_ATTEMPTS_MAX = 20
 SMALL_BYTES = 4_096

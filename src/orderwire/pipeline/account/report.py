@@ -2,7 +2,7 @@
 
 import msgspec
 
-from orderwire.persistence.status.gaps import Gap, State, TopicScope
+from orderwire.records.status.gaps import Gap, State, TopicScope
 
 INTENDED: tuple[State, ...] = "stopped", "kept", "overwritten"
 """The states in which nothing was meant to reach the lake."""

@@ -4,18 +4,18 @@ from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.kernel.names import overlap
-from orderwire.persistence.names import kafka_name
-from orderwire.persistence.status.assumptions import TRUSTED_SESSION, describe
-from orderwire.persistence.status.gaps import Gap
-from orderwire.persistence.status.records import Drop
-from orderwire.persistence.status.runs import Run, StatusSource, Uncovered
+from orderwire.base import NS_PER_MS, NS_PER_S
+from orderwire.base.names import overlap
 from orderwire.pipeline.account.evidence import Evidence, shown_topic
 from orderwire.pipeline.account.kept import unrequested
 from orderwire.pipeline.account.report import AFTER_ACCOUNT, Assumption
 from orderwire.pipeline.account.topics import IngestedSamples
 from orderwire.pipeline.sequences.spans import has_expired
+from orderwire.records.names import kafka_name
+from orderwire.records.status.assumptions import TRUSTED_SESSION, describe
+from orderwire.records.status.gaps import Gap
+from orderwire.records.status.records import Drop
+from orderwire.records.status.runs import Run, StatusSource, Uncovered
 
 _WEEKEND_MS = 3 * 86_400_000
 """If no run starts this soon after the expired time, the missing ones may have been lost."""

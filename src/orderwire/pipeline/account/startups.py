@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from orderwire.persistence.status.gaps import Gap
+from orderwire.records.status.gaps import Gap
 
 
 def with_summed_startups(gaps: Sequence[Gap], listed_max: int) -> list[Gap]:

@@ -10,8 +10,7 @@ as lost.
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.status.gaps import State
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.account.evidence import AccountHole, Announced, TopicLog, shown_topic
 from orderwire.pipeline.sequences.spans import (
     NO_TIME,
@@ -23,6 +22,7 @@ from orderwire.pipeline.sequences.spans import (
     split_after,
     without,
 )
+from orderwire.records.status.gaps import State
 
 NOT_INGESTED = "not_ingested"
 

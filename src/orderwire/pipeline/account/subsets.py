@@ -11,15 +11,15 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.kernel.names import includes, overlap
-from orderwire.persistence.names import kafka_name, spellings
-from orderwire.persistence.status.gaps import Gap, TopicScope
+from orderwire.base import NS_PER_MS
+from orderwire.base.names import includes, overlap
 from orderwire.pipeline.account.evidence import Evidence, shown_topic
 from orderwire.pipeline.account.report import Coverage, GapReport, unknown
 from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.log.exclusion import WHOLE, Subset, is_expression
 from orderwire.pipeline.sequences.spans import has_expired
+from orderwire.records.names import kafka_name, spellings
+from orderwire.records.status.gaps import Gap, TopicScope
 
 NOT_SELECTED = "not_selected"
 

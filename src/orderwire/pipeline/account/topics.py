@@ -4,8 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.names import topic_name
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.account.evidence import AccountHole, Announced, Evidence
 from orderwire.pipeline.account.report import ANY_SOURCE
 from orderwire.pipeline.account.streams import NOT_INGESTED, AccountStream
@@ -21,6 +20,7 @@ from orderwire.pipeline.sequences.spans import (
     within,
     without,
 )
+from orderwire.records.names import topic_name
 
 DELETED = "deleted"
 _OFFSET_MAX = 2**63 - 1

@@ -4,7 +4,6 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.report import ANY_SOURCE, NO_ACCOUNT, GapReport, unknown
 from orderwire.pipeline.decoding.kinds import FILE_COLUMNS
@@ -13,6 +12,7 @@ from orderwire.pipeline.journal import fleet_layout
 from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX, TABLES
+from orderwire.records.status.gaps import Gap
 
 _IMPORT = "import"
 """The application of `import_history`."""

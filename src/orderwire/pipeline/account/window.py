@@ -3,13 +3,13 @@
 from collections.abc import Callable, Iterable, Sequence
 from time import time_ns
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.records import RecordHeader, SpreadHeader
-from orderwire.persistence.status.runs import StatusSource
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.account.derive import derive
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
 from orderwire.pipeline.account.report import GapReport
 from orderwire.pipeline.sequences.spans import Series, Span, joined, stream_series
+from orderwire.records.records import RecordHeader, SpreadHeader
+from orderwire.records.status.runs import StatusSource
 
 _UNJOINED_MIN = 10_000
 

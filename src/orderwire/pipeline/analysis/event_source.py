@@ -2,13 +2,13 @@
 
 from pyspark.sql import DataFrame, SparkSession
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.analysis.named_source import EVENTS, Named, NamedTopic, named_source
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.ingestion.trace_records import read_trace_files
 from orderwire.pipeline.ingestion.traces import decoded_events, event_rows
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake import Lake, spark_schema
-from orderwire.tabular.locations import Location
 from orderwire.trace.errors import TraceError
 from orderwire.trace.reader import trace_files
 from orderwire.trace.schema import IDENTITY_COLUMNS

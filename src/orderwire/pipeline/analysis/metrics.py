@@ -15,7 +15,11 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.audit.kernels.columns import NEEDED, columns_of
+from orderwire.audit.kernels.matching import match
+from orderwire.audit.kernels.waiting import waits
+from orderwire.audit.kernels.wellformed import drop_repeats
+from orderwire.base.parsing import UNREADABLE
 from orderwire.pipeline.analysis.metrics_model import (
     DurationSpread,
     MessageCounts,
@@ -27,10 +31,6 @@ from orderwire.pipeline.analysis.metrics_model import (
 from orderwire.pipeline.ingestion.trace_records import set_bits
 from orderwire.pipeline.spark import compat
 from orderwire.trace.events import RunSettings
-from orderwire.verify.kernels.columns import NEEDED, columns_of
-from orderwire.verify.kernels.matching import match
-from orderwire.verify.kernels.waiting import waits
-from orderwire.verify.kernels.wellformed import drop_repeats
 
 _WINDOW_QUANTILES = {"delay_p50_us": 0.5, "delay_p99_us": 0.99}
 QUANTILES = (0.5, 0.9, 0.99)

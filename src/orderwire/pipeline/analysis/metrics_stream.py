@@ -8,6 +8,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.streaming.query import StreamingQuery
 
+from orderwire.base.tabular.locations import Location, locate
 from orderwire.pipeline.analysis.metrics import event_steps, window_columns, with_quantiles
 from orderwire.pipeline.ingestion.checkpoints import (
     application_of,
@@ -19,7 +20,6 @@ from orderwire.pipeline.log.topic_probe import TopicProbe
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.storage.hadoop import hadoop_path
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.tabular.locations import Location, locate
 from orderwire.trace.schema import IDENTITY_COLUMNS
 
 _METRICS = (

@@ -6,10 +6,10 @@ from typing import TypeAlias
 
 import msgspec
 
-from orderwire.kernel.paths import UnsupportedLocationError
-from orderwire.persistence.names import any_name
+from orderwire.base.paths import UnsupportedLocationError
+from orderwire.base.tabular.locations import Location, locate
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.tabular.locations import Location, locate
+from orderwire.records.names import any_name
 from orderwire.trace.errors import TraceError
 
 EVENTS = "events"

@@ -11,6 +11,7 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from orderwire.base.tabular.locations import locate
 from orderwire.pipeline.analysis.text_count import (
     CONTINUATION,
     Chapter,
@@ -21,7 +22,6 @@ from orderwire.pipeline.analysis.text_count import (
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.storage.hadoop import hadoop_path
-from orderwire.tabular.locations import locate
 
 _LATIN = CONTINUATION.decode("latin-1")
 _CHAPTER_COLUMNS = "heading string, bytes bigint, characters bigint, words bigint, encoding string"

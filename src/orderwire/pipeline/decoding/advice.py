@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel.names import NAME_BYTES_MAX
+from orderwire.base.names import NAME_BYTES_MAX
+from orderwire.base.tabular.locations import Location, parquet_dataset
 from orderwire.pipeline.decoding.kinds import VALUE_TEXT, Kind, is_stored, split_key
 from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark, of_kind
-from orderwire.tabular.locations import Location, parquet_dataset
 
 _LOG = logging.getLogger(__name__)
 INVALID_JSON = "invalid JSON: "

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
+from orderwire.base.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import evolution, kinds
 from orderwire.pipeline.decoding.encodings import columns
 from orderwire.pipeline.decoding.json_text import to_json

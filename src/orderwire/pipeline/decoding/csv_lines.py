@@ -4,7 +4,7 @@ import csv
 import io
 from collections.abc import Iterable
 
-from orderwire.kernel.text import csv_rows
+from orderwire.base.text import csv_rows
 from orderwire.pipeline.decoding.kinds import Notation
 from orderwire.pipeline.decoding.values import UndecodableError
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from pyspark.errors import PySparkException
 from pyspark.sql.types import StructType
 
-from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
+from orderwire.base.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.kinds import BASE64, Kind, Notation
 from orderwire.pipeline.decoding.time_zones import checked_zones

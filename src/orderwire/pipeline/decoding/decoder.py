@@ -13,8 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.json
 
-from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
-from orderwire.persistence.names import split_key
+from orderwire.base.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import column_limit, kinds, unexpected
 from orderwire.pipeline.decoding.advice import oversized
 from orderwire.pipeline.decoding.evolution import SchemaType, with_writer
@@ -45,6 +44,7 @@ from orderwire.pipeline.decoding.values import (
     parse,
     parse_leniently,
 )
+from orderwire.records.names import split_key
 
 PIECES = 8
 _BULK_ROWS_MIN = 64

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
+from orderwire.base.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import column_limit, kinds, versions
 from orderwire.pipeline.decoding.kinds import INTEGERS, TEMPORAL, UNKNOWN, Kind
 

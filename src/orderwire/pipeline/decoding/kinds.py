@@ -11,12 +11,12 @@ import msgspec
 import pyarrow as pa
 from msgspec.structs import replace
 
-from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
+from orderwire.base.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding.inference.places import Place, overrules
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.arrow import HEADERS_TYPE
 from orderwire.pipeline.log.order_columns import CAUSAL, ORDER
-from orderwire.schemas import FieldType, Schema, SchemaError
+from orderwire.records.schemas import FieldType, Schema, SchemaError
 
 FIELDS_MAX = 1_000
 """The fields that one topic can add to a table; see `column_limit`."""

@@ -6,10 +6,10 @@ from itertools import groupby
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.names import topic_name
 from orderwire.pipeline.decoding.name_columns import enrolled_names, name_columns
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.log.order_columns import order_columns
+from orderwire.records.names import topic_name
 
 
 def for_decoder(

@@ -6,11 +6,11 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.enrolled import is_own, owner_of
-from orderwire.persistence.names import split_key, topic_name
-from orderwire.persistence.records import PREFIX_HEADER
 from orderwire.pipeline.decoding.kinds import NAME_COLUMNS
 from orderwire.pipeline.log.arrays import by_row, distinct_rows
+from orderwire.records.enrolled import is_own, owner_of
+from orderwire.records.names import split_key, topic_name
+from orderwire.records.records import PREFIX_HEADER
 
 
 def header_arrays(records: pa.RecordBatch, name: str) -> tuple[pa.Array, pa.Array]:

@@ -17,7 +17,7 @@ from orderwire.pipeline.decoding.kinds import (
     Kind,
     row_schema,
 )
-from orderwire.schemas import Schema
+from orderwire.records.schemas import Schema
 
 
 @dataclass(frozen=True)

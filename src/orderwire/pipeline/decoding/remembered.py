@@ -2,10 +2,10 @@
 
 import msgspec
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
 from orderwire.pipeline.decoding.kinds import EMPTY, Kind
 from orderwire.pipeline.errors import LakeError
-from orderwire.schemas import Schema
+from orderwire.records.schemas import Schema
 
 PROPERTY = "orderwire.schemas"
 FORMAT_VERSION = 3

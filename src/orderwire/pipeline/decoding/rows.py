@@ -7,10 +7,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.bridged import VIA, tombstone_pattern
-from orderwire.persistence.enrolled import FORBIDDEN_NAME
-from orderwire.persistence.names import split_key
-from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.pipeline.decoding import unexpected
 from orderwire.pipeline.decoding.decoder import PIECES
 from orderwire.pipeline.decoding.encodings.framing import Grouper
@@ -23,6 +19,10 @@ from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD, REFUSAL, header_values, with_values
 from orderwire.pipeline.log.arrow import sliced
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
+from orderwire.records.bridged import VIA, tombstone_pattern
+from orderwire.records.enrolled import FORBIDDEN_NAME
+from orderwire.records.names import split_key
+from orderwire.records.records import SCHEMA_HEADER
 
 
 class RowMaker:

@@ -12,16 +12,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.bridged import (
-    NUMBER_PATTERN,
-    PUBLISHER_DIGITS,
-    REPLAYED,
-    SUPERSEDED,
-    TIME_PATTERN,
-    number_headers,
-    replay_headers,
-    time_headers,
-)
 from orderwire.pipeline.decoding.kinds import DATE, TIME, Kind
 from orderwire.pipeline.decoding.name_columns import header_arrays, topic_keys
 from orderwire.pipeline.decoding.notes import Notes
@@ -36,6 +26,16 @@ from orderwire.pipeline.decoding.time_fields import (
 )
 from orderwire.pipeline.decoding.time_zones import zones_of_keys
 from orderwire.pipeline.log.arrays import by_row, repeated
+from orderwire.records.bridged import (
+    NUMBER_PATTERN,
+    PUBLISHER_DIGITS,
+    REPLAYED,
+    SUPERSEDED,
+    TIME_PATTERN,
+    number_headers,
+    replay_headers,
+    time_headers,
+)
 
 _MILLISECOND = 1_000
 _DAY_MS = 86_400_000

@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from orderwire.kernel.text import encoding_of
+from orderwire.base.text import encoding_of
 from orderwire.pipeline.decoding import csv_lines, spellings
 from orderwire.pipeline.decoding.json_text import to_json
 from orderwire.pipeline.decoding.kinds import NUMBERS, Kind, Notation

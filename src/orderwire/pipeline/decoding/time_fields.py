@@ -4,7 +4,7 @@ A value is read as text, whatever the type of its column, so the result does not
 records. The text comes from the column, or from the payload where the column may not have the
 value as it was sent. Times are arrays of microseconds since 1970.
 
-`kernel.timestamps` has the rules. For speed, Arrow reads the common spellings of a whole array.
+`base.timestamps` has the rules. For speed, Arrow reads the common spellings of a whole array.
 """
 
 import re
@@ -18,8 +18,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel.parsing import UNREADABLE
-from orderwire.kernel.timestamps import (
+from orderwire.base.parsing import UNREADABLE
+from orderwire.base.timestamps import (
     UNIT_BY_DIGITS,
     UNIX_NUMBER,
     match_unix_number,

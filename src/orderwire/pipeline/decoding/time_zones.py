@@ -6,10 +6,10 @@ from functools import lru_cache
 import numpy as np
 import pyarrow as pa
 
-from orderwire.kernel.timestamps import zone_named
-from orderwire.persistence.names import split_key, topic_name
+from orderwire.base.timestamps import zone_named
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.exclusion import Exclusion
+from orderwire.records.names import split_key, topic_name
 
 _TOPICS_MAX = 65_536
 

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from orderwire.kernel.timestamps import EPOCH_MICROSECONDS, parse_date, parse_moment
+from orderwire.base.timestamps import EPOCH_MICROSECONDS, parse_date, parse_moment
 from orderwire.pipeline.decoding.advice import INVALID_JSON
 from orderwire.pipeline.decoding.inference.layouts import RecordLayout
 from orderwire.pipeline.decoding.inference.places import is_earlier

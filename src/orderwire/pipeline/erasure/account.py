@@ -5,8 +5,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from orderwire.persistence.status.records import Page
-from orderwire.persistence.status.runs import Run
+from orderwire.base.tabular.locations import files_under, put
 from orderwire.pipeline.account.holdings import Holdings, changed
 from orderwire.pipeline.account.readings import ReadingFiles, StatusReading, status_folder
 from orderwire.pipeline.erasure.device import Device
@@ -16,7 +15,8 @@ from orderwire.pipeline.sequences.arrivals import Arrivals, union
 from orderwire.pipeline.sequences.packing import CorruptAccountError
 from orderwire.pipeline.sequences.segments import Account, Segments, erased_folder, load_erased
 from orderwire.pipeline.sequences.spans import Series, Span, joined, without
-from orderwire.tabular.locations import files_under, put
+from orderwire.records.status.records import Page
+from orderwire.records.status.runs import Run
 
 
 class AccountErasure:

@@ -12,11 +12,11 @@ from urllib.parse import quote, unquote
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel import names as bridged
-from orderwire.kernel.wire import encode_varint
-from orderwire.persistence.names import kafka_name
+from orderwire.base import names as bridged
+from orderwire.base.wire import encode_varint
 from orderwire.pipeline.erasure.values import ErasedValue, is_bytes, is_text, variants_as_json
 from orderwire.pipeline.errors import LakeError
+from orderwire.records.names import kafka_name
 
 DECOMPRESSED_BYTES_MAX = 1 << 30
 NESTING_MAX = 4

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from orderwire.persistence.names import topic_name
+from orderwire.base.tabular.locations import Location, files_under, put, remove_folder
 from orderwire.pipeline.decoding.formats.sparkplug import store
 from orderwire.pipeline.erasure.device import Device, Keys
 from orderwire.pipeline.erasure.history import overwrite, read_whole
@@ -19,7 +19,7 @@ from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.key_order import KEYS
 from orderwire.pipeline.journal.records import RECORDS, CommitRecords, decode_record
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.tabular.locations import Location, files_under, put, remove_folder
+from orderwire.records.names import topic_name
 
 _OWN_APPLICATION = re.compile(r"ingest\.(?:json|raw)\.(.+)")
 """Up to 0.4.0, application ids and their folders were named after a topic."""

@@ -8,8 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel import names as bridged
-from orderwire.persistence.names import kafka_name, parse_shared, split_key, topic_name
+from orderwire.base import names as bridged
 from orderwire.pipeline.decoding.formats.tags.columns import READING, is_tag_table
 from orderwire.pipeline.erasure import messages
 from orderwire.pipeline.erasure.fields import Match
@@ -17,6 +16,7 @@ from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.names import has_wildcard, matcher
 from orderwire.pipeline.storage.masks import as_mask, where
 from orderwire.pipeline.storage.tables import is_undecoded
+from orderwire.records.names import kafka_name, parse_shared, split_key, topic_name
 
 Keys = Mapping[str, set[bytes]]
 """Record keys by Kafka topic."""

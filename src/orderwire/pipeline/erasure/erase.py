@@ -12,6 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
+from orderwire.base.tabular.locations import Location, remove_folder
 from orderwire.pipeline.account.amendments.bag_entries import BAGS
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS
 from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
@@ -40,7 +41,6 @@ from orderwire.pipeline.storage.masks import as_mask
 from orderwire.pipeline.storage.parts import PartWriter, file_batches
 from orderwire.pipeline.storage.retention import Retention
 from orderwire.pipeline.storage.tables import TABLES, UPSERT, is_undecoded
-from orderwire.tabular.locations import Location, remove_folder
 
 
 def erase(

@@ -6,12 +6,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
+from orderwire.base.tabular.locations import Location, files_under, put, remove_folder
 from orderwire.pipeline.storage import checkpoints
 from orderwire.pipeline.storage.delta_log import log_file
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.retention import LogListing, delete
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.tabular.locations import Location, files_under, put, remove_folder
 
 APPLICATION = "erase"
 """The application id of an erasure's own commits."""

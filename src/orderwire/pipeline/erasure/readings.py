@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel import NS_PER_MS
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.decoding.formats.tags.readings import AHEAD_MS_MAX
 from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.erasure.device import Device, Keys

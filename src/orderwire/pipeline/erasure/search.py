@@ -11,12 +11,12 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from orderwire.base.tabular.locations import INT96_UNIT, Location, files_under, open_input
 from orderwire.pipeline.erasure.contents import SearchTexts
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.records import APPLICATION, RECORDS, decode_record
 from orderwire.pipeline.sequences import packing
 from orderwire.pipeline.storage.parts import file_batches
-from orderwire.tabular.locations import INT96_UNIT, Location, files_under, open_input
 
 _PARQUET, _ARROW_FILE, _ARROW_STREAM = b"PAR1", b"ARROW1", b"\xff\xff\xff\xff"
 _OPAQUE = {

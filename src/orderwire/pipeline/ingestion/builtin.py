@@ -12,7 +12,6 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.streaming.query import StreamingQuery
 
-from orderwire.persistence.names import any_name
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.checkpoints import release_after
 from orderwire.pipeline.ingestion.loop import Destination, IngestLoop
@@ -32,6 +31,7 @@ from orderwire.pipeline.maintenance.settings import Maintenance
 from orderwire.pipeline.spark.intervals import interval_seconds
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import spark_path
+from orderwire.records.names import any_name
 
 _INTERVAL_MIN_S = 0.01
 

@@ -7,11 +7,11 @@ from contextlib import ExitStack, suppress
 from threading import Thread
 from typing import TYPE_CHECKING
 
+from orderwire.base.tabular.locations import Location, put
 from orderwire.pipeline.errors import LakeError, TopicChangedError
 from orderwire.pipeline.log.topic_probe import TopicProbe
 from orderwire.pipeline.storage.delta_log import COMMIT_KEY
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.tabular.locations import Location, put
 
 if TYPE_CHECKING:
     from pyspark.sql.streaming.query import StreamingQuery

@@ -15,18 +15,18 @@ from typing import Self
 from confluent_kafka import Consumer, KafkaError, KafkaException
 from confluent_kafka import TopicPartition as ClientPartition
 
-from orderwire.persistence.ingest_groups import (
-    GROUP_PREFIX,
-    HEARTBEAT_S,
-    IngestHeartbeat,
-    IngestState,
-)
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion.planner import Planner
 from orderwire.pipeline.ingestion.selection import WantedTopics
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.journal.state import named
 from orderwire.pipeline.log.offsets import Offsets, TopicPartition
+from orderwire.records.ingest_groups import (
+    GROUP_PREFIX,
+    HEARTBEAT_S,
+    IngestHeartbeat,
+    IngestState,
+)
 
 _LOG = logging.getLogger(__name__)
 

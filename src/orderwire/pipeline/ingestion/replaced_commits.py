@@ -9,12 +9,12 @@ import logging
 from functools import partial
 from itertools import islice, takewhile
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.account.ledger import AccountLedger
 from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.records import CommitRecord, batch_in
 from orderwire.pipeline.storage.batches import takes_files_of
 from orderwire.pipeline.storage.lake import CHECKPOINT_COMMITS
-from orderwire.tabular.locations import Location
 
 _LOG = logging.getLogger(__name__)
 VERSIONS_MAX = 2 * CHECKPOINT_COMMITS

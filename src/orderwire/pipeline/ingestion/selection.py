@@ -19,8 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from orderwire.persistence.enrolled import owner_of
-from orderwire.persistence.names import any_name, split_key, topic_name
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.errors import OptionError, UnknownTopicError
 from orderwire.pipeline.ingestion.planner import Planner
 from orderwire.pipeline.ingestion.resume import Resume
@@ -31,7 +30,8 @@ from orderwire.pipeline.log import names
 from orderwire.pipeline.log.exclusion import Exclusion, Subset
 from orderwire.pipeline.sequences.spans import Series
 from orderwire.pipeline.storage.conditional_put import put_if_absent
-from orderwire.tabular.locations import Location
+from orderwire.records.enrolled import owner_of
+from orderwire.records.names import any_name, split_key, topic_name
 
 _LOG = logging.getLogger(__name__)
 NO_MATCH = (

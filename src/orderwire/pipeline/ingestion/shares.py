@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from orderwire.kernel.files import make_directories
+from orderwire.base.files import make_directories
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.log.exclusion import RecordFilter
 from orderwire.pipeline.log.shares import Share
@@ -13,7 +14,6 @@ from orderwire.pipeline.sequences.numbering import Collector
 from orderwire.pipeline.storage.lake_files import NOT_SHARED
 from orderwire.pipeline.storage.parts import PartWriter
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.tabular.locations import Location
 
 
 def make_folder(folder: Location) -> None:

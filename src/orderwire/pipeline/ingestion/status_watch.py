@@ -16,20 +16,7 @@ from typing import Self
 from confluent_kafka import KafkaException
 from msgspec.structs import replace
 
-from orderwire.aio.net.status_follower import StatusFollower
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.enrolled import owner_of, samples_topic
-from orderwire.persistence.names import kafka_name
-from orderwire.persistence.status.clock import BrokerClock
-from orderwire.persistence.status.records import StreamStatus
-from orderwire.persistence.status.retired import RETIRED_TOPIC
-from orderwire.persistence.status.runs import Run
-from orderwire.persistence.status.topics import (
-    COMMON_TOPIC,
-    is_status_topic,
-    source_of,
-    status_topic,
-)
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.account.changes import ChangeFold, Changes
 from orderwire.pipeline.account.evidence import shown_topic
 from orderwire.pipeline.account.readings import (
@@ -51,6 +38,19 @@ from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
 from orderwire.pipeline.log.offsets import TopicPartition
 from orderwire.pipeline.sequences.spans import Series
 from orderwire.pipeline.spark.failures import FAILURES, cause_of
+from orderwire.records.enrolled import owner_of, samples_topic
+from orderwire.records.names import kafka_name
+from orderwire.records.status.clock import BrokerClock
+from orderwire.records.status.follower import StatusFollower
+from orderwire.records.status.records import StreamStatus
+from orderwire.records.status.retired import RETIRED_TOPIC
+from orderwire.records.status.runs import Run
+from orderwire.records.status.topics import (
+    COMMON_TOPIC,
+    is_status_topic,
+    source_of,
+    status_topic,
+)
 
 _LOG = logging.getLogger(__name__)
 INTERVAL_S = 3.0

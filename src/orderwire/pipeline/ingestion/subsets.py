@@ -8,7 +8,7 @@ from time import time_ns
 
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.account.subsets import additions
 from orderwire.pipeline.ingestion.planner import Planner
 from orderwire.pipeline.journal.state import IngestCommit, TopicPeriod

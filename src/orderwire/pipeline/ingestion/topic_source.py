@@ -9,7 +9,6 @@ from functools import partial
 import msgspec
 from pyspark.sql import DataFrame, SparkSession
 
-from orderwire.persistence.names import any_name, kafka_name
 from orderwire.pipeline.ingestion.brokers import BrokerProbes, NativeBrokers
 from orderwire.pipeline.log import names
 from orderwire.pipeline.log.java_settings import translate
@@ -20,6 +19,7 @@ from orderwire.pipeline.source.executors import source_format
 from orderwire.pipeline.source.options import CLIENT_PREFIX, parse_options
 from orderwire.pipeline.source.subscription import Subscription
 from orderwire.pipeline.spark import compat
+from orderwire.records.names import any_name, kafka_name
 
 OWN_FORMAT = "orderwire"
 EXACT_COLUMNS = (

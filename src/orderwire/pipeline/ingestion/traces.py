@@ -13,6 +13,7 @@ from typing import Any
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from orderwire.base.tabular.locations import remove_folder
 from orderwire.pipeline.ingestion.planner import IngestBatch, Planner
 from orderwire.pipeline.ingestion.raw import RawMessages, raw_rows
 from orderwire.pipeline.ingestion.resume import Resume
@@ -29,7 +30,6 @@ from orderwire.pipeline.storage.lake import Lake, spark_schema
 from orderwire.pipeline.storage.lake_files import read_parquet, write_parquet
 from orderwire.pipeline.storage.statistics import is_within
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.tabular.locations import remove_folder
 from orderwire.trace.schema import IDENTITY_COLUMNS
 
 REJECTED = "_rejected"

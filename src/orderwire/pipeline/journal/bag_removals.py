@@ -8,13 +8,13 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel import parsed
+from orderwire.base import parsed
+from orderwire.base.tabular.locations import files_under, put
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.bag_positions import INDEX_BITS, BlockId
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.parts import file_batches
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.tabular.locations import files_under, put
 
 FOLDER = "_bags"
 """The plans of a lake, and within a table's folder its removals."""

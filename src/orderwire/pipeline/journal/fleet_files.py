@@ -6,10 +6,10 @@ All batches share that folder, so a file's name shows which commit it was writte
 import os
 from pathlib import Path
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.journal.records import APPLICATION, FLEET_DATA, FLEET_VERSION, CommitRecord
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.tabular.locations import Location
 
 
 def folder_of(table: Location) -> Location:

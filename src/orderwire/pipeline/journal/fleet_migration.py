@@ -4,13 +4,13 @@ from typing import Literal
 
 import msgspec
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
+from orderwire.base.tabular.locations import Location, put
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.state import CommitPosition, IngestCommit, Skipped
 from orderwire.pipeline.log.anchors import Anchor
 from orderwire.pipeline.log.offsets import Offsets, TopicPartition
 from orderwire.pipeline.log.topic_probe import RecordDigest
-from orderwire.tabular.locations import Location, put
 
 APPLICATION = "fleet"
 """Each table's transaction version for it is the last batch that 0.4.0 committed there."""

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import msgspec
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.journal.lineage import effective_own_commit
 from orderwire.pipeline.journal.log import decode_commit
@@ -21,7 +22,6 @@ from orderwire.pipeline.journal.records import (
 from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.sequences.segments import Account, Segments
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.tabular.locations import Location
 
 
 def own_states(lake: Lake, name: str) -> dict[str, IngestCommit]:

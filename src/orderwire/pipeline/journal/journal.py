@@ -22,7 +22,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from orderwire.kernel.files import make_directories, sync_directory
+from orderwire.base.files import make_directories, sync_directory
+from orderwire.base.tabular.locations import Location, remove_folder
 from orderwire.pipeline.errors import FencedError, InterferenceError, LakeError
 from orderwire.pipeline.journal.lineage import EXPIRED, effective_record
 from orderwire.pipeline.journal.log import IngestLog
@@ -41,7 +42,6 @@ from orderwire.pipeline.sequences.segments import Account
 from orderwire.pipeline.storage.batches import Guarded
 from orderwire.pipeline.storage.delta_log import COMMIT_KEY
 from orderwire.pipeline.storage.lake import Appended, Lake
-from orderwire.tabular.locations import Location, remove_folder
 
 RAW = "raw_messages"
 EVENTS = "events"

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from orderwire.base.tabular.locations import Location, S3Path, put
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.journal.records import RECORDS, CommitRecords, decode_versioned
 from orderwire.pipeline.journal.state import (
@@ -21,7 +22,6 @@ from orderwire.pipeline.journal.state import (
 )
 from orderwire.pipeline.storage.delta_log import COMMIT_KEY
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.tabular.locations import Location, S3Path, put
 
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _NAME_CHARACTERS_MAX = 242

@@ -16,7 +16,8 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.state import IngestCommit, Skipped
@@ -26,7 +27,6 @@ from orderwire.pipeline.storage.delta_log import COMMIT_KEY
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.objects import read_file
 from orderwire.pipeline.storage.snapshot import TRANSACTION_RETENTION, Snapshot
-from orderwire.tabular.locations import Location
 
 VERSION = 2
 FLEET_VERSION = 3

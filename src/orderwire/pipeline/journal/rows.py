@@ -6,11 +6,11 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.base.tabular.locations import parquet_dataset
 from orderwire.pipeline.journal.state import PartitionTally
 from orderwire.pipeline.log.topic_probe import RecordDigest
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.tabular.locations import parquet_dataset
 
 _TABLE = "raw_messages"
 

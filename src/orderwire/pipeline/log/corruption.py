@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Sequence
 
-from orderwire.persistence.lost_offsets import RepairPendingError, find_lost_offsets
 from orderwire.pipeline.errors import CorruptLogError
 from orderwire.pipeline.log.offsets import OffsetRange, Offsets, TopicPartition, refuse_unanswered
+from orderwire.records.lost_offsets import RepairPendingError, find_lost_offsets
 
 
 def lost_ranges(

@@ -8,10 +8,10 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel import names as bridged
-from orderwire.persistence.names import kafka_name, split_key, topic_name
+from orderwire.base import names as bridged
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.names import TopicCatalog, has_wildcard, matcher, spellings
+from orderwire.records.names import kafka_name, split_key, topic_name
 
 _EXPRESSION = re.compile(r"[\\*+?\[\](){}|^$]")
 """A dot alone does not make a regular expression, because Kafka's names have dots."""

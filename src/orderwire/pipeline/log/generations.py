@@ -8,7 +8,7 @@ offsets descend.
 
 import numpy as np
 
-from orderwire.tabular.arrays import I64, Bools
+from orderwire.base.tabular.arrays import I64, Bools
 
 
 def changes(*columns: I64) -> Bools:

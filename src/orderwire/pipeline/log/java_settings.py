@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from orderwire.kernel.java import find_java
+from orderwire.base.java import find_java
 from orderwire.pipeline.errors import OptionError
 
 _RENAMED = {

@@ -18,10 +18,7 @@ from confluent_kafka import TopicPartition as ClientPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType  # type: ignore[attr-defined]
 from msgspec.structs import replace
 
-from orderwire.aio.net.kafka_reader import KafkaReader, Key, key_of
-from orderwire.persistence.decompression import describe_failure
-from orderwire.persistence.rights import hidden_topics, read_remedy
-from orderwire.persistence.stopped_brokers import await_responses, list_topics
+from orderwire.kafka.clients.reader import KafkaReader, Key, key_of
 from orderwire.pipeline.errors import (
     BrokerLoginError,
     BrokerUnavailableError,
@@ -52,6 +49,9 @@ from orderwire.pipeline.log.offsets import (
     refuse_unanswered,
 )
 from orderwire.pipeline.log.outages import despite_outages
+from orderwire.records.decompression import describe_failure
+from orderwire.records.rights import hidden_topics, read_remedy
+from orderwire.records.stopped_brokers import await_responses, list_topics
 
 _LOG = logging.getLogger(__name__)
 REQUEST_SECONDS_MAX = 30.0

@@ -7,14 +7,14 @@ from collections.abc import Callable, Container, Iterable
 from functools import lru_cache
 from itertools import chain, product
 
-from orderwire.kernel import names as bridged
-from orderwire.persistence.enrolled import owner_of
-from orderwire.persistence.names import ALIASES_TOPIC, kafka_name, parse_shared, topic_name
-from orderwire.persistence.records import HEADER
-from orderwire.persistence.rights import RECHECK_S
+from orderwire.base import names as bridged
 from orderwire.pipeline.errors import OptionError, TopicAccessError
 from orderwire.pipeline.log.client import ReadLimits, TopicClient
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, refuse_unanswered
+from orderwire.records.enrolled import owner_of
+from orderwire.records.names import ALIASES_TOPIC, kafka_name, parse_shared, topic_name
+from orderwire.records.records import HEADER
+from orderwire.records.rights import RECHECK_S
 
 _LOG = logging.getLogger(__name__)
 KAFKA_NAME = re.compile(r"[A-Za-z0-9._-]+")

@@ -12,9 +12,9 @@ from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
 
-from orderwire.kernel.parsing import UNREADABLE
-from orderwire.persistence.names import any_name
+from orderwire.base.parsing import UNREADABLE
 from orderwire.pipeline.errors import BrokerUnavailableError, OptionError
+from orderwire.records.names import any_name
 
 EARLIEST = -2
 LATEST = -1

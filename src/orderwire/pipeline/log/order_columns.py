@@ -9,9 +9,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.enrolled import believed_stream_name, owner_of
-from orderwire.persistence.records import HEADER, RecordHeader, decode_headers
 from orderwire.pipeline.log.arrays import by_row, distinct_rows
+from orderwire.records.enrolled import believed_stream_name, owner_of
+from orderwire.records.records import HEADER, RecordHeader, decode_headers
 
 _CAUSE = pa.struct(
     [

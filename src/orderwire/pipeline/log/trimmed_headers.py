@@ -12,11 +12,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.bridged import PUBLISHER_DIGITS, number_headers
-from orderwire.persistence.records import HEADER, PREFIX_HEADER, SCHEMA_HEADER
-from orderwire.persistence.schemas import ID_DIGITS, REFERENCE_PREFIX
 from orderwire.pipeline.log.arrow import HEADERS_TYPE
 from orderwire.pipeline.log.order_columns import ORDER
+from orderwire.records.bridged import PUBLISHER_DIGITS, number_headers
+from orderwire.records.records import HEADER, PREFIX_HEADER, SCHEMA_HEADER
+from orderwire.records.schema_topic import ID_DIGITS, REFERENCE_PREFIX
 
 REST = "orderwire.rest"
 """The header `orderwire` without its stream, sequence, topics, time and causes.

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.account.horizon import Horizon
 from orderwire.pipeline.maintenance.tasks import DAY_MS
 

@@ -13,6 +13,7 @@ from functools import partial
 
 import pyarrow.parquet as pq
 
+from orderwire.base.tabular.locations import locate, open_input
 from orderwire.pipeline.maintenance import jobs, sorting
 from orderwire.pipeline.maintenance.tasks import Written, merge_files
 from orderwire.pipeline.storage import features
@@ -23,7 +24,6 @@ from orderwire.pipeline.storage.parts import ROW_GROUP_BYTES, UPSERT_FILE_ROWS
 from orderwire.pipeline.storage.snapshot import DELETED, Snapshot
 from orderwire.pipeline.storage.statistics import add_action, listed_columns, removal_action
 from orderwire.pipeline.storage.tables import UPSERT
-from orderwire.tabular.locations import locate, open_input
 
 TARGET_BYTES = 128 << 20
 TIER_BYTES = (128 << 10, 1 << 20, 8 << 20)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from deltalake.exceptions import CommitFailedError
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.account import horizon
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.account.horizon import Horizon

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from orderwire.base.tabular.locations import locate, open_input
 from orderwire.pipeline.storage.snapshot import DELETED, Snapshot
-from orderwire.tabular.locations import locate, open_input
 
 _Path = tuple[str, ...]
 

@@ -17,7 +17,7 @@ import pyarrow as pa
 from deltalake import CommitProperties, Transaction
 from deltalake.exceptions import CommitFailedError
 
-from orderwire.kernel import NS_PER_MS
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.bag_removals import record_removal

@@ -12,6 +12,7 @@ from urllib.parse import unquote
 import msgspec
 from deltalake.exceptions import CommitFailedError
 
+from orderwire.base.tabular.locations import FileInfo, Location, locate, remove_folder, walk_files
 from orderwire.pipeline.account.holdings import Holdings
 from orderwire.pipeline.journal import fleet_files, fleet_layout, ingest_records
 from orderwire.pipeline.journal.journal import CommitJournal
@@ -33,7 +34,6 @@ from orderwire.pipeline.storage.retention import (
 )
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.tables import UPSERT
-from orderwire.tabular.locations import FileInfo, Location, locate, remove_folder, walk_files
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

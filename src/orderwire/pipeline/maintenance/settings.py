@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.storage import retention
 from orderwire.pipeline.storage.retention import FILE_RETENTION, LOG_RETENTION

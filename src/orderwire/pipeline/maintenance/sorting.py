@@ -19,6 +19,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.formats.tags.columns import SORT_ORDER, STORED, is_tag_table
 from orderwire.pipeline.log.arrays import used_entries
 from orderwire.pipeline.maintenance.tasks import (
@@ -30,7 +31,6 @@ from orderwire.pipeline.maintenance.tasks import (
 )
 from orderwire.pipeline.sequences.spans import EARLIEST_MS
 from orderwire.pipeline.storage.parts import FILE_PREFIX, READ_ROWS, PartWriter
-from orderwire.tabular.locations import Location
 
 FILE_ROWS = 4_000_000
 """One core sorts this many rows in a few seconds."""

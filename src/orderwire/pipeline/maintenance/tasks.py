@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from orderwire.base.tabular.locations import Location, locate
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.sequences.spans import EARLIEST_MS
 from orderwire.pipeline.storage.concurrency import FILES_AT_ONCE, concurrently
 from orderwire.pipeline.storage.masks import where
 from orderwire.pipeline.storage.parts import PartitionValues, PartWriter, file_batches
-from orderwire.tabular.locations import Location, locate
 
 NEVER = int(np.iinfo(np.int64).max)
 DAY_MS = 86_400_000

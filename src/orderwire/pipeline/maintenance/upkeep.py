@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from deltalake.exceptions import CommitFailedError
 
+from orderwire.base.tabular.locations import S3Path, files_under, put
 from orderwire.pipeline.errors import WriterConflictError
 from orderwire.pipeline.maintenance import compaction, jobs, operations, repair, settings
 from orderwire.pipeline.maintenance.settings import Maintenance
@@ -34,7 +35,6 @@ from orderwire.pipeline.storage.concurrency import TABLES_AT_ONCE, concurrently
 from orderwire.pipeline.storage.lake import CHECKPOINT_COMMITS, Lake
 from orderwire.pipeline.storage.retention import MAINTAINED, WEEK_S
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.tabular.locations import S3Path, files_under, put
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

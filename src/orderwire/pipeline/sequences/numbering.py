@@ -7,17 +7,7 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.bridged import PUBLISHER_DIGITS, number_headers
-from orderwire.persistence.enrolled import is_own, owner_of
-from orderwire.persistence.names import split_key
-from orderwire.persistence.records import (
-    HEADER,
-    PREFIX_HEADER,
-    SpreadHeader,
-    decode_header,
-    encode_header,
-)
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.sequences.arrivals import (
     FIRST_OFFSET,
     LAST_OFFSET,
@@ -37,6 +27,16 @@ from orderwire.pipeline.sequences.spans import (
     stream_series,
 )
 from orderwire.pipeline.sequences.texts import TextArray
+from orderwire.records.bridged import PUBLISHER_DIGITS, number_headers
+from orderwire.records.enrolled import is_own, owner_of
+from orderwire.records.names import split_key
+from orderwire.records.records import (
+    HEADER,
+    PREFIX_HEADER,
+    SpreadHeader,
+    decode_header,
+    encode_header,
+)
 
 COLUMNS = ("topic", "partition", "offset", "timestamp_ms", "key", "headers")
 """The columns of `raw_messages` that are needed."""

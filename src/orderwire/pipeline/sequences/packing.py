@@ -7,7 +7,7 @@ from typing import TypeVar
 import msgspec
 import pyarrow as pa
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
 from orderwire.pipeline.errors import LakeError
 
 FOLDER = "_account"

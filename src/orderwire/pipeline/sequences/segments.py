@@ -12,11 +12,11 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from orderwire.base.tabular.locations import Location, put
 from orderwire.pipeline.sequences.arrivals import NOTHING, Arrivals, union
 from orderwire.pipeline.sequences.packing import FOLDER, CorruptAccountError
 from orderwire.pipeline.sequences.past_writers import without_past_writers, without_unbroken_writers
 from orderwire.pipeline.sequences.spans import Series
-from orderwire.tabular.locations import Location, put
 
 RECENT_SPANS_MAX = 64
 MERGED_SPANS_MAX = 1_000_000

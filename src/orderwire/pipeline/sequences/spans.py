@@ -4,9 +4,9 @@ from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.enrolled import believed_stream_name, owner_of
-from orderwire.persistence.records import RecordHeader, SpreadHeader
+from orderwire.base import NS_PER_MS
+from orderwire.records.enrolled import believed_stream_name, owner_of
+from orderwire.records.records import RecordHeader, SpreadHeader
 
 Kind = Literal[
     "stream",  # the sequence numbers of a stream

@@ -8,12 +8,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.records import HEADER, PARTITION, encode_header
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.log.arrays import distinct_rows
 from orderwire.pipeline.log.arrow import HEADERS_TYPE
 from orderwire.pipeline.log.trimmed_headers import filled
 from orderwire.pipeline.sequences.spans import NO_OFFSET
+from orderwire.records.records import HEADER, PARTITION, encode_header
 
 _NAMES = "_stream_topic", "_topic", "_source"
 

@@ -9,8 +9,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from orderwire.kernel.parsing import UNREADABLE
-from orderwire.persistence.names import any_name
+from orderwire.base.parsing import UNREADABLE
 from orderwire.pipeline.decoding.options import (
     File,
     PayloadOptions,
@@ -21,6 +20,7 @@ from orderwire.pipeline.decoding.options import (
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.java_settings import translate
 from orderwire.pipeline.log.offsets import Offsets, TopicPartition, Wanted, decode, parse_wanted
+from orderwire.records.names import any_name
 
 CLIENT_PREFIX = "kafka."
 

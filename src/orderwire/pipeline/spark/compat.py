@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.pandas import types as arrow_types
 from pyspark.sql.types import StructType
 
-from orderwire.kernel.extras import outdated_pyspark
+from orderwire.base.extras import outdated_pyspark
 from orderwire.pipeline.errors import OptionError
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from deltalake.exceptions import DeltaError
 from py4j.protocol import Py4JJavaError  # type: ignore[import-untyped]
 from pyspark.errors import PySparkException
 
-from orderwire.kernel import OrderwireError
+from orderwire.base import OrderwireError
 from orderwire.pipeline import errors
 from orderwire.pipeline.errors import OUT_OF_MEMORY, PipelineError, SparkMemoryError
 

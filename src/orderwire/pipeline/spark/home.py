@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pyspark
 
-from orderwire.kernel.scratch import temporary_folder, until_exit
+from orderwire.base.scratch import temporary_folder, until_exit
 
 
 def use_installed_pyspark() -> None:

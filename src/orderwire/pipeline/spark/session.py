@@ -18,8 +18,8 @@ import msgspec
 from py4j.protocol import Py4JError  # type: ignore[import-untyped]
 from pyspark.sql import SparkSession
 
-from orderwire.kernel.java import JavaMissingError, find_java
-from orderwire.kernel.scratch import temporary_folder
+from orderwire.base.java import JavaMissingError, find_java
+from orderwire.base.scratch import temporary_folder
 from orderwire.pipeline.errors import OUT_OF_MEMORY, PipelineError, SparkMemoryError
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.home import use_installed_pyspark

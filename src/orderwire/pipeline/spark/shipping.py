@@ -22,11 +22,11 @@ from zipfile import ZipFile
 from py4j.protocol import Py4JJavaError  # type: ignore[import-untyped]
 from pyspark.sql import SparkSession
 
-from orderwire.kernel.scratch import temporary_folder, until_exit
+from orderwire.base.scratch import temporary_folder, until_exit
+from orderwire.base.tabular.locations import S3_VARIABLES
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.jobs import described
-from orderwire.tabular.locations import S3_VARIABLES
 
 SHIPPED = "orderwire-source.zip"
 _REQUIRED = ("numpy", "pandas", "pyarrow")

@@ -7,11 +7,11 @@ from typing import Any
 
 from deltalake.transaction import AddAction
 
+from orderwire.base.tabular.locations import Location, locate
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.storage import delta_log, statistics
 from orderwire.pipeline.storage.commits import Action
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.tabular.locations import Location, locate
 
 Describe = Callable[[Mapping[str, Mapping[str, Any]]], Mapping[str, Any]]
 """Called before a commit with the statistics of each new file; returns metadata for the commit."""

@@ -11,13 +11,13 @@ import pyarrow.parquet as pq
 from deltalake import DeltaTable
 from deltalake.exceptions import DeltaError, TableNotFoundError
 
-from orderwire.kernel.paths import UnsupportedLocationError
+from orderwire.base.paths import UnsupportedLocationError
+from orderwire.base.tabular.locations import Location, locate, open_input
 from orderwire.pipeline.errors import LakeError, LakeLocationError, OptionError
 from orderwire.pipeline.storage import checkpoints, delta_log, features, parts
 from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.tabular.locations import Location, locate, open_input
 
 _MISREAD = re.compile(r"%[0-9A-Fa-f]{2}|[\\\x00-\x1f\x7f\udc80-\udcff]")
 """deltalake decodes a path twice and turns backslashes into slashes: it opens another table."""

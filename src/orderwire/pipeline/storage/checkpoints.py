@@ -13,7 +13,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from deltalake import DeltaTable
 
-from orderwire.kernel.files import sync_directory
+from orderwire.base.files import sync_directory
+from orderwire.base.tabular.locations import Location, put
 from orderwire.pipeline.storage.delta_log import CHECKPOINT, HINT, LOG, log_file, log_names
 from orderwire.pipeline.storage.log_segment import (
     CheckpointHint,
@@ -23,7 +24,6 @@ from orderwire.pipeline.storage.log_segment import (
     read_checkpoint,
     read_hint,
 )
-from orderwire.tabular.locations import Location, put
 
 _LOG = logging.getLogger(__name__)
 

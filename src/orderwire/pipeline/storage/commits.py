@@ -19,6 +19,7 @@ from deltalake import CommitProperties, DeltaTable, Schema
 from deltalake.exceptions import CommitFailedError
 from deltalake.transaction import AddAction, RemoveAction
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.storage import features
 from orderwire.pipeline.storage.checkpoints import checkpoint, repair_log
@@ -27,7 +28,6 @@ from orderwire.pipeline.storage.delta_log import COMMIT_KEY, commit_content, log
 from orderwire.pipeline.storage.objects import Tag
 from orderwire.pipeline.storage.retention import MAINTAINED, allows_cleanup, respelled
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
-from orderwire.tabular.locations import Location
 
 Action = AddAction | RemoveAction
 CHECKPOINT_INTERVAL = "delta.checkpointInterval"

@@ -6,7 +6,7 @@ from contextvars import copy_context
 from pathlib import Path
 from typing import TypeVar
 
-from orderwire.tabular.locations import Location
+from orderwire.base.tabular.locations import Location
 
 TABLES_AT_ONCE = 32
 FILES_AT_ONCE = 16

@@ -4,10 +4,10 @@ import os
 import uuid
 from pathlib import Path
 
-from orderwire.kernel.files import make_directories, sync_data, sync_directory
+from orderwire.base.files import make_directories, sync_data, sync_directory
+from orderwire.base.tabular.locations import Location, S3Path
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage import objects
-from orderwire.tabular.locations import Location, S3Path
 
 
 def put_if_absent(file: Location, content: bytes) -> bool:

@@ -14,7 +14,8 @@ from typing import Any
 from deltalake import DeltaTable
 from deltalake.exceptions import CommitFailedError
 
-from orderwire.kernel.files import make_directories
+from orderwire.base.files import make_directories
+from orderwire.base.tabular.locations import Location, put, walk_files
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.storage import commits
 from orderwire.pipeline.storage.catalog import TableCatalog
@@ -23,7 +24,6 @@ from orderwire.pipeline.storage.delta_log import LOG, commit_content, log_file, 
 from orderwire.pipeline.storage.lake_files import sync_files
 from orderwire.pipeline.storage.log_segment import temporary_table
 from orderwire.pipeline.storage.snapshot import Snapshot, delta_arguments
-from orderwire.tabular.locations import Location, put, walk_files
 
 ATTEMPTS_MAX = 15
 Change = Callable[[DeltaTable], object]

@@ -12,11 +12,11 @@ from urllib.parse import unquote
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from orderwire.kernel.parsing import UNREADABLE
-from orderwire.kernel.paths import local_path
+from orderwire.base.parsing import UNREADABLE
+from orderwire.base.paths import local_path
+from orderwire.base.tabular.locations import Location, locate, walk_files
 from orderwire.pipeline.errors import InterferenceError
 from orderwire.pipeline.storage.objects import read_file
-from orderwire.tabular.locations import Location, locate, walk_files
 
 COMMIT_KEY = "orderwire"
 """The key of our metadata in a Delta commit's `commitInfo`."""

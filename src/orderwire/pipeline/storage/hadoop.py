@@ -2,10 +2,10 @@
 
 from typing import Any
 
+from orderwire.base.tabular.locations import Location, S3Access, S3Path
 from orderwire.pipeline.errors import LakeLocationError
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.storage.lake_files import spark_path
-from orderwire.tabular.locations import Location, S3Access, S3Path
 
 _S3A = "org.apache.hadoop.fs.s3a"
 

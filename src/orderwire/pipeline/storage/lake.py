@@ -25,6 +25,7 @@ from deltalake import CommitProperties, DeltaTable, Schema, Transaction
 from deltalake.exceptions import CommitFailedError
 from deltalake.transaction import AddAction
 
+from orderwire.base.tabular.locations import Location, S3Path, put
 from orderwire.pipeline.errors import InterferenceError, LakeError, TableChangedError
 from orderwire.pipeline.storage import (
     batches,
@@ -43,7 +44,6 @@ from orderwire.pipeline.storage.encodings import COMPRESSION
 from orderwire.pipeline.storage.lease import leased
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.tables import TABLES, TableSettings
-from orderwire.tabular.locations import Location, S3Path, put
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from orderwire.kernel.files import make_directories, sync_data, sync_directory
-from orderwire.kernel.locks import try_lock
+from orderwire.base.files import make_directories, sync_data, sync_directory
+from orderwire.base.locks import try_lock
+from orderwire.base.tabular.locations import Location, S3Path, locate, remove_folder
 from orderwire.pipeline.errors import LakeError, WriterConflictError
 from orderwire.pipeline.spark.sizes import TASKS_PER_CORE
 from orderwire.pipeline.storage.encodings import COMPRESSION
@@ -26,7 +27,6 @@ from orderwire.pipeline.storage.parts import (
     read_batches,
     write_batches,
 )
-from orderwire.tabular.locations import Location, S3Path, locate, remove_folder
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession

@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from threading import Event, Thread
 
+from orderwire.base.tabular.locations import Location, files_under, put
 from orderwire.pipeline.errors import WriterConflictError
 from orderwire.pipeline.storage.objects import delete_files
-from orderwire.tabular.locations import Location, files_under, put
 
 LEASE_SECONDS = 15.0
 RENEW_SECONDS = 2.0

@@ -19,7 +19,8 @@ from pathlib import Path
 import msgspec
 from deltalake.exceptions import TableNotFoundError
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.concurrency import FILES_AT_ONCE, concurrently
 from orderwire.pipeline.storage.delta_log import (
@@ -34,7 +35,6 @@ from orderwire.pipeline.storage.delta_log import (
     sidecar_name,
 )
 from orderwire.pipeline.storage.objects import Tag, read_file, tags_under
-from orderwire.tabular.locations import Location
 
 PROBED_VERSIONS = 200
 """The log ends where this many versions are absent. That is two intervals between checkpoints."""

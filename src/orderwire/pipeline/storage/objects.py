@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from orderwire.tabular.locations import Location, S3Access, S3Path, open_input
+from orderwire.base.tabular.locations import Location, S3Access, S3Path, open_input
 
 TAIL_BYTES = 64 << 10
 """What Arrow reads to get the footer of a Parquet file."""

@@ -10,13 +10,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from orderwire.kernel.files import make_directories
-from orderwire.pipeline.errors import LakeError
-from orderwire.pipeline.log.arrays import used_entries
-from orderwire.pipeline.log.arrow import sliced
-from orderwire.pipeline.spark.sizes import BATCH_BYTES
-from orderwire.pipeline.storage import encodings
-from orderwire.tabular.locations import (
+from orderwire.base.files import make_directories
+from orderwire.base.tabular.locations import (
     INT96_UNIT,
     Location,
     locate,
@@ -24,6 +19,11 @@ from orderwire.tabular.locations import (
     open_output,
     parquet_dataset,
 )
+from orderwire.pipeline.errors import LakeError
+from orderwire.pipeline.log.arrays import used_entries
+from orderwire.pipeline.log.arrow import sliced
+from orderwire.pipeline.spark.sizes import BATCH_BYTES
+from orderwire.pipeline.storage import encodings
 
 ROW_GROUP_ROWS = 131_072
 ROW_GROUP_BYTES = BATCH_BYTES

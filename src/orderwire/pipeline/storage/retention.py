@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from orderwire.base.tabular.locations import Location, walk_files
 from orderwire.pipeline.errors import LakeError, OptionError
 from orderwire.pipeline.spark.intervals import interval_seconds
 from orderwire.pipeline.storage.concurrency import FILES_AT_ONCE, concurrently
@@ -36,7 +37,6 @@ from orderwire.pipeline.storage.lake_files import sync_files
 from orderwire.pipeline.storage.log_segment import read_checkpoint
 from orderwire.pipeline.storage.objects import delete_files, read_file
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.tabular.locations import Location, walk_files
 
 FILE_RETENTION = "delta.deletedFileRetentionDuration"
 LOG_RETENTION = "delta.logRetentionDuration"

@@ -22,6 +22,7 @@ from deltalake import DeltaTable, Metadata, Schema
 from deltalake.exceptions import DeltaError, TableNotFoundError
 from deltalake.table import ProtocolVersions
 
+from orderwire.base.tabular.locations import Location, S3Access
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage import statistics
 from orderwire.pipeline.storage.delta_log import (
@@ -35,7 +36,6 @@ from orderwire.pipeline.storage.file_entries import Entry, FileEntries
 from orderwire.pipeline.storage.log_segment import LogSegment, commit_tags, find_segment
 from orderwire.pipeline.storage.objects import Tag
 from orderwire.pipeline.storage.parts import PartitionValues
-from orderwire.tabular.locations import Location, S3Access
 
 _LOG = logging.getLogger(__name__)
 DELETED = "deleted_records"

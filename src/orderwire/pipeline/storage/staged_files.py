@@ -14,10 +14,10 @@ from typing import NamedTuple
 import msgspec
 import pyarrow as pa
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
+from orderwire.base.tabular.locations import Location, S3Path, open_input, open_output
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.concurrency import FILES_AT_ONCE, concurrently
-from orderwire.tabular.locations import Location, S3Path, open_input, open_output
 
 SUFFIX = ".streams"
 SMALL_BYTES = 1 << 20

@@ -25,11 +25,11 @@ import pyarrow.parquet as pq
 from deltalake import DeltaTable, Metadata
 from deltalake.transaction import AddAction, RemoveAction
 
+from orderwire.base.tabular.locations import INT96_UNIT, Location
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.delta_log import log_json
 from orderwire.pipeline.storage.objects import open_at_footer
 from orderwire.pipeline.storage.parts import PartitionValues
-from orderwire.tabular.locations import INT96_UNIT, Location
 
 _LOG = logging.getLogger(__name__)
 PROPERTY = "delta.dataSkippingStatsColumns"

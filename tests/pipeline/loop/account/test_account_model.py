@@ -10,10 +10,6 @@ import pyarrow.parquet as pq
 import pytest
 from lake_harness.recorders import at, listed, totals
 
-from orderwire.persistence.records import RecordHeader, SpreadHeader, StreamSpread, encode_header
-from orderwire.persistence.status.fold import TopicStatus
-from orderwire.persistence.status.records import Page, RunHeartbeat, StreamStatus
-from orderwire.persistence.status.runs import Run, StatusSource
 from orderwire.pipeline.account.dead_letters import DeadLetters
 from orderwire.pipeline.account.derive import derive
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
@@ -25,6 +21,10 @@ from orderwire.pipeline.sequences.numbering import Collector
 from orderwire.pipeline.sequences.scans import record_columns
 from orderwire.pipeline.sequences.segments import Account, Segments
 from orderwire.pipeline.sequences.spans import Series, Span
+from orderwire.records.records import RecordHeader, SpreadHeader, StreamSpread, encode_header
+from orderwire.records.status.fold import TopicStatus
+from orderwire.records.status.records import Page, RunHeartbeat, StreamStatus
+from orderwire.records.status.runs import Run, StatusSource
 
 NAMES = {1: "a", 2**63 - 1: 'b,7,"c', 33: "ü"}
 

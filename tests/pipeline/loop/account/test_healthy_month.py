@@ -18,9 +18,9 @@ from lake_harness.recorders import Recorder, at
 from msgspec.structs import replace
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.aio.monitoring.monitor import _formatted
-from orderwire.persistence.status.records import (
+from orderwire.net.monitoring.monitor import _formatted
+from orderwire.pipeline import Lake
+from orderwire.records.status.records import (
     Continuity,
     Page,
     RunHeartbeat,
@@ -28,12 +28,12 @@ from orderwire.persistence.status.records import (
     encode_status,
     status_key,
 )
-from orderwire.persistence.status.topics import status_topic
-from orderwire.pipeline import Lake
-from orderwire.web.fleet.lakes import lake_families, source_rows
-from orderwire.web.fleet.metrics import fleet_families
-from orderwire.web.fleet.roster import SourceRoster
-from orderwire.web.polling import PollResult
+from orderwire.records.status.topics import status_topic
+from orderwire.server.broker import BrokerProcess
+from orderwire.server.console.fleet.lakes import lake_families, source_rows
+from orderwire.server.console.fleet.metrics import fleet_families
+from orderwire.server.console.fleet.roster import SourceRoster
+from orderwire.server.console.polling import PollResult
 
 pytestmark = pytest.mark.needs("prometheus")
 

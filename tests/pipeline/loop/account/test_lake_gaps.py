@@ -19,7 +19,6 @@ from pyspark.sql.types import StructType
 
 from orderwire import Fifo, Persistent, Topic, sync
 from orderwire.cli.main import main
-from orderwire.persistence.status.records import Drop
 from orderwire.pipeline import (
     DeadLetterLimitError,
     Lake,
@@ -42,6 +41,7 @@ from orderwire.pipeline.ingestion.fleet.table import FleetTable
 from orderwire.pipeline.log import shares
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.sequences import segments
+from orderwire.records.status.records import Drop
 
 TABLES = {"raw": "raw_messages", "typed": "plant", "upsert": "plant", "fleet": "heat"}
 

@@ -17,13 +17,13 @@ from lake_harness.recorders import SECOND, Recorder, at
 from polling import DEADLINE_S
 from pyspark.errors import PySparkException
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.persistence.names import ALIASES_TOPIC
-from orderwire.persistence.status.records import Drop
-from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import Lake, OptionError, PipelineError, TopicSource, gaps
 from orderwire.pipeline.log import kafka_client
 from orderwire.pipeline.queries.completeness import offsets, runs
+from orderwire.records.names import ALIASES_TOPIC
+from orderwire.records.status.records import Drop
+from orderwire.records.status.topics import status_topic
+from orderwire.server.broker import BrokerProcess
 
 pytestmark = pytest.mark.spark
 

@@ -10,9 +10,6 @@ from lake_harness.restarts import Restarts
 from msgspec.structs import replace
 from polling import DEADLINE_S
 
-from orderwire.persistence.status.fold import TopicStatus
-from orderwire.persistence.status.records import encode_status, status_key
-from orderwire.persistence.status.topics import status_topic
 from orderwire.pipeline import Lake, find_gaps
 from orderwire.pipeline.account import changes, readings
 from orderwire.pipeline.erasure.device import Device
@@ -21,6 +18,9 @@ from orderwire.pipeline.ingestion import status_watch
 from orderwire.pipeline.sequences import segments
 from orderwire.pipeline.sequences.arrivals import Arrivals
 from orderwire.pipeline.sequences.spans import Series, Span
+from orderwire.records.status.fold import TopicStatus
+from orderwire.records.status.records import encode_status, status_key
+from orderwire.records.status.topics import status_topic
 
 
 class Site:

@@ -8,10 +8,10 @@ from lake_harness.gap_commands import gaps, window
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, listed, totals
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, Recovery, find_gaps
 from orderwire.pipeline.erasure.device import Device
 from orderwire.pipeline.erasure.erase import erase
+from orderwire.server.broker import BrokerProcess
 
 
 def restored(folder, kind, backed_up, lost, later):

@@ -7,11 +7,11 @@ from lake_harness.gap_commands import gaps, window
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, at, totals
 
-from orderwire.persistence.status.records import STARTUP, Drop
 from orderwire.pipeline import Lake, find_gaps
-from orderwire.web.fleet.lakes import source_rows
-from orderwire.web.tables import lakes
-from orderwire.web.tables.view import View
+from orderwire.records.status.records import STARTUP, Drop
+from orderwire.server.console.fleet.lakes import source_rows
+from orderwire.server.console.tables import lakes
+from orderwire.server.console.tables.view import View
 
 
 @pytest.fixture

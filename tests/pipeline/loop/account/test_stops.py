@@ -7,10 +7,10 @@ from lake_harness.gap_commands import gaps, run, window
 from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, at, listed
 
-from orderwire.persistence.status.records import Drop
 from orderwire.pipeline import Lake, find_gaps
-from orderwire.web.tables import lakes
-from orderwire.web.tables.view import View
+from orderwire.records.status.records import Drop
+from orderwire.server.console.tables import lakes
+from orderwire.server.console.tables.view import View
 
 
 @pytest.fixture

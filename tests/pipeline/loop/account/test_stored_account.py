@@ -12,13 +12,13 @@ from lake_harness.plant import Plant
 from lake_harness.recorders import Recorder, at, listed, totals
 from released import unpack
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, LakeError
 from orderwire.pipeline.account.amendments.bag_entries import BAGS, BagEntry
 from orderwire.pipeline.account.evidence import Backfill
 from orderwire.pipeline.account.lakes import combined, find_gaps, table_reports
 from orderwire.pipeline.account.ledger import AccountLedger
 from orderwire.pipeline.sequences import packing
+from orderwire.server.broker import BrokerProcess
 
 FIXTURE = Path(__file__).with_name("account-2.tar.xz")
 

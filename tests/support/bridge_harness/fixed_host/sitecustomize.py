@@ -5,7 +5,7 @@ A bridge finds its name and its MQTT session by the host's name and hardware add
 
 import socket
 
-from orderwire.bridges import host
+from orderwire.recorder import host
 
 socket.gethostname = lambda: "robot"
 host.hardware_addresses = list

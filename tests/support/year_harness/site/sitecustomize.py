@@ -3,7 +3,7 @@
 import sys
 
 if "broker" in sys.orig_argv:
-    from orderwire.aio.server import server
+    from orderwire.broker.server import server
 
     assert server._TICK_S
     server._TICK_S = 0.05

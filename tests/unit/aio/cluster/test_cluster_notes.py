@@ -5,8 +5,7 @@ from typing import Any
 
 import pytest
 
-from orderwire.aio.cluster.frames import ReplicationCodec
-from orderwire.aio.server.cluster_host import ClusterHost
+from orderwire.broker.cluster.frames import ReplicationCodec
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import (
     Committed,
@@ -24,6 +23,7 @@ from orderwire.broker.replication.effects import (
     Truncated,
 )
 from orderwire.broker.replication.view import BrokerId
+from orderwire.broker.server.cluster_host import ClusterHost
 
 OFTEN = [
     RoundOpened(1, 2, 0, 3, 4),

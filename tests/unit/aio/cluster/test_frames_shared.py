@@ -6,10 +6,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from orderwire.aio.cluster import links as cluster_links
-from orderwire.aio.cluster.frames import LinkFrameKind, PeerRequest, ReplicationCodec, message_frame
-from orderwire.aio.cluster.link import ReplicationLink
-from orderwire.aio.cluster.links import ClusterLinks
+from orderwire.broker.cluster import links as cluster_links
+from orderwire.broker.cluster.frames import (
+    LinkFrameKind,
+    PeerRequest,
+    ReplicationCodec,
+    message_frame,
+)
+from orderwire.broker.cluster.link import ReplicationLink
+from orderwire.broker.cluster.links import ClusterLinks
 from orderwire.broker.replication.active.messages import Commit, Copied, SyncClose
 from orderwire.broker.replication.standby.messages import Lead, Records
 from orderwire.broker.replication.view import BrokerId

@@ -3,8 +3,8 @@
 import asyncio
 from typing import Any
 
-from orderwire.aio.cluster.frames import VERSION, ClusterHello
-from orderwire.aio.cluster.link import ReplicationLink
+from orderwire.broker.cluster.frames import VERSION, ClusterHello
+from orderwire.broker.cluster.link import ReplicationLink
 
 
 class Closing(asyncio.Transport):

@@ -6,15 +6,15 @@ import socket
 import pytest
 from polling import DEADLINE_S
 
-from orderwire.aio.cluster import link as link_module
-from orderwire.aio.cluster.frames import (
+from orderwire.broker.cluster import link as link_module
+from orderwire.broker.cluster.frames import (
     VERSION,
     ClusterHello,
     LinkFrameKind,
     hello_frame,
     plain_frame,
 )
-from orderwire.aio.cluster.link import ReplicationLink
+from orderwire.broker.cluster.link import ReplicationLink
 
 
 async def connect(reports, received=lambda *_: None):

@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from orderwire.aio.cluster.session import SessionKeyFile
+from orderwire.broker.cluster.session import SessionKeyFile
 
 KEY = (2**63 - 1, bytes(range(16)))
 

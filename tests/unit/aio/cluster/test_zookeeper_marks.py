@@ -3,7 +3,7 @@
 import asyncio
 from unittest.mock import AsyncMock, Mock
 
-from orderwire.aio.cluster.zookeeper_marks import LazyMarks, MultiRefused
+from orderwire.broker.cluster.zookeeper_marks import LazyMarks, MultiRefused
 from orderwire.broker.replication.effects import SetSync
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from protocol_harness.discovery_net import in_virtual_time, until
 
-from orderwire.aio.discovery.dialling import DialSession, DiscoveryDialler
+from orderwire.messaging.discovery.sockets.dialling import DialSession, DiscoveryDialler
 
 
 class Link:

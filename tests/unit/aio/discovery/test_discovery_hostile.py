@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from protocol_harness.discovery_net import RawPeer, RecordingPeer, in_virtual_time, until
 
-from orderwire.aio.discovery.faults import LinkFault
-from orderwire.aio.discovery.frames import HELLO_BYTES_MAX, FrameKind, frame
-from orderwire.aio.net.addresses import split_address
-from orderwire.kernel import NS_PER_S
+from orderwire.base import NS_PER_S
+from orderwire.messaging.discovery.sockets.faults import LinkFault
+from orderwire.messaging.discovery.sockets.frames import HELLO_BYTES_MAX, FrameKind, frame
+from orderwire.net.addresses import split_address
 
 pytestmark = pytest.mark.network
 
@@ -304,7 +304,7 @@ def test_the_number_of_connections_is_limited() -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 def test_sources_beyond_the_limit_are_counted_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orderwire.aio.discovery.listener._KEYS_MAX", 2)
+    monkeypatch.setattr("orderwire.messaging.discovery.sockets.listener._KEYS_MAX", 2)
 
     async def work() -> None:
         place = await RecordingPeer.open()

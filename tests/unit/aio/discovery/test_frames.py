@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.aio.discovery.frames import (
+from orderwire.base import RemoteProtocolError
+from orderwire.messaging.discovery.sockets.frames import (
     CONTENT_BYTES_MAX,
     HELLO_BYTES_MAX,
     VERSION,
@@ -14,7 +15,6 @@ from orderwire.aio.discovery.frames import (
     SendQueue,
     frame,
 )
-from orderwire.kernel import RemoteProtocolError
 
 HELLO = DiscoveryHello(VERSION, "domain", "127.0.0.1:7400", "127.0.0.1:7401", (1 << 64) - 1, 3)
 FIRST = frame(FrameKind.HELLO, HELLO.encode())

@@ -7,11 +7,11 @@ import msgspec
 import pytest
 from protocol_harness.discovery_net import DOMAIN, RecordingPeer, in_virtual_time, until
 
-from orderwire.aio.discovery.host import DiscoveryHost, is_urgent
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.discovery.effects import DiscoveryEffects, Post
-from orderwire.discovery.messages import JoinAck, LeaveAck, Pull, encode
-from orderwire.kernel import Indicate, Instant, LocalProtocolError, RemoteProtocolError, ms
+from orderwire.base import Indicate, Instant, LocalProtocolError, RemoteProtocolError, ms
+from orderwire.messaging.discovery.core.effects import DiscoveryEffects, Post
+from orderwire.messaging.discovery.core.messages import JoinAck, LeaveAck, Pull, encode
+from orderwire.messaging.discovery.sockets.host import DiscoveryHost, is_urgent
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
 
 pytestmark = pytest.mark.network
 

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from protocol_harness.discovery_net import DOMAIN, RawPeer, RecordingPeer, in_virtual_time, until
 
-from orderwire.aio.discovery.frames import DiscoveryHello, FrameKind, frame
+from orderwire.messaging.discovery.sockets.frames import DiscoveryHello, FrameKind, frame
 
 pytestmark = pytest.mark.network
 

@@ -7,9 +7,14 @@ import pytest
 from polling import DEADLINE_S
 from protocol_harness.discovery_net import DOMAIN, RawPeer, RecordingPeer, in_virtual_time, until
 
-from orderwire.aio.discovery.frames import CONTENT_BYTES_MAX, DiscoveryHello, FrameKind, frame
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.kernel import NS_PER_MS, NS_PER_S, LocalProtocolError
+from orderwire.base import NS_PER_MS, NS_PER_S, LocalProtocolError
+from orderwire.messaging.discovery.sockets.frames import (
+    CONTENT_BYTES_MAX,
+    DiscoveryHello,
+    FrameKind,
+    frame,
+)
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
 
 pytestmark = pytest.mark.network
 

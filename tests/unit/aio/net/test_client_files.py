@@ -7,10 +7,10 @@ from confluent_kafka import Producer
 from cryptography import x509
 
 from orderwire import Credentials
-from orderwire.aio.net import client_files
-from orderwire.aio.net.client_files import ClientFiles
-from orderwire.aio.security.authority import Authority
-from orderwire.recorder.upload.brokers import Brokers
+from orderwire.net import client_files
+from orderwire.net.client_files import ClientFiles
+from orderwire.net.security.authority import Authority
+from orderwire.spool.upload.brokers import Brokers
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.aio.net.clock import (
+from orderwire.net.clock import (
     GroupClock,
     kernel_clock_error,
     shared_origin_ns,

@@ -11,17 +11,17 @@ from polling import DEADLINE_S
 from protocol_harness.endpoints import endpoints, run, until
 
 from orderwire import Fifo, Participant, Topic
-from orderwire.aio.cluster.link import ReplicationLink
-from orderwire.aio.cluster.status import ask_status
-from orderwire.aio.net.accepting import turns
-from orderwire.aio.net.addresses import join_address, split_address
-from orderwire.aio.net.connecting import attach_accepted, attach_connected
-from orderwire.aio.pubsub import dialling
-from orderwire.aio.pubsub.connections import Connections
-from orderwire.aio.pubsub.endpoint import Endpoint
-from orderwire.aio.pubsub.query import query
-from orderwire.aio.pubsub.stream import PeerStream, StreamHello, StreamKind
-from orderwire.kernel import ProcessId
+from orderwire.base import ProcessId
+from orderwire.broker.cluster.link import ReplicationLink
+from orderwire.broker.cluster.status import ask_status
+from orderwire.messaging.transport import dialling
+from orderwire.messaging.transport.connections import Connections
+from orderwire.messaging.transport.endpoint import Endpoint
+from orderwire.messaging.transport.query import query
+from orderwire.messaging.transport.stream import PeerStream, StreamHello, StreamKind
+from orderwire.net.accepting import turns
+from orderwire.net.addresses import join_address, split_address
+from orderwire.net.connecting import attach_accepted, attach_connected
 
 pytestmark = [pytest.mark.network, pytest.mark.parametrize("loop", ["asyncio", "uvloop"])]
 

@@ -11,15 +11,15 @@ import pytest
 from polling import DEADLINE_S
 from protocol_harness.endpoints import run, until
 
-from orderwire.aio.net import datagram
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.net.datagram import (
+from orderwire.base import Instant
+from orderwire.net import datagram
+from orderwire.net.clock import GroupClock
+from orderwire.net.datagram import (
     DATAGRAM_BYTES_MAX,
     DatagramSocket,
     datagram_bytes,
     open_socket,
 )
-from orderwire.kernel import Instant
 
 pytestmark = pytest.mark.network
 

@@ -6,8 +6,8 @@ import socket
 import pytest
 from protocol_harness.discovery_net import RecordingPeer, in_virtual_time, until
 
-from orderwire.aio.net.addresses import join_address, resolved, split_address
-from orderwire.kernel import LocalProtocolError
+from orderwire.base import LocalProtocolError
+from orderwire.net.addresses import join_address, resolved, split_address
 
 
 @pytest.mark.parametrize(

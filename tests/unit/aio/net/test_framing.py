@@ -5,7 +5,7 @@ from struct import Struct
 
 import pytest
 
-from orderwire.aio.net.framing import FrameBuffer
+from orderwire.net.framing import FrameBuffer
 
 HEADER = Struct("<IB")
 

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 import pytest
 from polling import DEADLINE_S
 
-from orderwire.aio.net import impairment
-from orderwire.aio.net.impairment import DrawnFates, Impairer, Impairment, Jitter
-from orderwire.kernel import ProcessId, ms
+from orderwire.base import ProcessId, ms
+from orderwire.net import impairment
+from orderwire.net.impairment import DrawnFates, Impairer, Impairment, Jitter
 
 ME, A, B = ProcessId(0), ProcessId(1), ProcessId(2)
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from orderwire.aio.net.tcp_congestion import TcpController
+from orderwire.net.tcp_congestion import TcpController
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's TCP options")
 

@@ -10,11 +10,11 @@ import uvloop
 from certificates import Authority
 from protocol_harness.discovery_net import RawPeer, RecordingPeer, in_virtual_time, until
 
-from orderwire.aio.discovery.faults import LinkFault
-from orderwire.aio.discovery.frames import FrameKind, frame
-from orderwire.aio.discovery.transport import DiscoveryTransport
-from orderwire.aio.net.tls import Credentials
-from orderwire.kernel import NS_PER_S, LocalProtocolError
+from orderwire.base import NS_PER_S, LocalProtocolError
+from orderwire.messaging.discovery.sockets.faults import LinkFault
+from orderwire.messaging.discovery.sockets.frames import FrameKind, frame
+from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
+from orderwire.net.tls import Credentials
 
 pytestmark = pytest.mark.network
 

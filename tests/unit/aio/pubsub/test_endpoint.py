@@ -9,15 +9,15 @@ import pytest
 from polling import DEADLINE_S, NEVER_S
 from protocol_harness.endpoints import Log, endpoints, run, until
 
-from orderwire.aio.net.impairment import Impairment
-from orderwire.aio.pubsub import channel as channel_module
-from orderwire.aio.pubsub import presence as presence_module
-from orderwire.aio.pubsub.channel import PDU_BYTES_MAX
-from orderwire.aio.pubsub.endpoint import Endpoint, EndpointSettings
-from orderwire.aio.pubsub.frames import HEAD, HEAD_BYTES, DatagramKind
-from orderwire.aio.pubsub.roundtrip import SILENT_PINGS
-from orderwire.aio.pubsub.stream import StreamHello
-from orderwire.kernel import Instant, LocalProtocolError, ProcessId, Via, ms
+from orderwire.base import Instant, LocalProtocolError, ProcessId, Via, ms
+from orderwire.messaging.transport import channel as channel_module
+from orderwire.messaging.transport import presence as presence_module
+from orderwire.messaging.transport.channel import PDU_BYTES_MAX
+from orderwire.messaging.transport.endpoint import Endpoint, EndpointSettings
+from orderwire.messaging.transport.frames import HEAD, HEAD_BYTES, DatagramKind
+from orderwire.messaging.transport.roundtrip import SILENT_PINGS
+from orderwire.messaging.transport.stream import StreamHello
+from orderwire.net.impairment import Impairment
 
 pytestmark = pytest.mark.network
 
@@ -365,7 +365,7 @@ def test_a_member_that_leaves_and_returns_starts_a_new_session(loop: str) -> Non
 
 @pytest.mark.parametrize("listens", [True, False])
 def test_a_ping_ends_the_pause_before_the_next_dial(listens, monkeypatch) -> None:
-    monkeypatch.setattr("orderwire.aio.pubsub.dialling._CONNECT_PAUSES_S", (3_600,))
+    monkeypatch.setattr("orderwire.messaging.transport.dialling._CONNECT_PAUSES_S", (3_600,))
 
     async def test() -> None:
         two = await Endpoint.open(B, {B: ("127.0.0.1", 0)})

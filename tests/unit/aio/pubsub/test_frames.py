@@ -6,8 +6,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from orderwire.aio.pubsub import frames
-from orderwire.aio.pubsub.frames import (
+from orderwire.base import RemoteProtocolError
+from orderwire.messaging.transport import frames
+from orderwire.messaging.transport.frames import (
     COUNT_MAX,
     HEAD,
     HEAD_BYTES,
@@ -17,7 +18,6 @@ from orderwire.aio.pubsub.frames import (
     Range,
     Way,
 )
-from orderwire.kernel import RemoteProtocolError
 
 WAY = Way(1, 2, 3, 4)
 

@@ -9,11 +9,7 @@ import pytest
 from protocol_harness.endpoints import endpoints, run, until
 from virtual_loop import VirtualLoop
 
-from orderwire.aio.net.clock import GroupClock
-from orderwire.aio.pubsub.endpoint import Endpoint
-from orderwire.aio.pubsub.frames import HEAD, DatagramKind, Range
-from orderwire.aio.pubsub.host import ChannelHost
-from orderwire.kernel import (
+from orderwire.base import (
     NS_PER_S,
     Broadcast,
     Effects,
@@ -32,8 +28,12 @@ from orderwire.kernel import (
     ms,
     us,
 )
-from orderwire.ordering.catalog import ALGORITHMS, OrderingSettings
-from orderwire.ordering.pdu import Delivered, Discarded, Multicast
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.pdu import Delivered, Discarded, Multicast
+from orderwire.messaging.transport.endpoint import Endpoint
+from orderwire.messaging.transport.frames import HEAD, DatagramKind, Range
+from orderwire.messaging.transport.host import ChannelHost
+from orderwire.net.clock import GroupClock
 
 pytestmark = pytest.mark.network
 

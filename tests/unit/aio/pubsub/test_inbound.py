@@ -5,8 +5,9 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.aio.pubsub.frames import Range
-from orderwire.aio.pubsub.inbound import (
+from orderwire.base import Instant, ms, us
+from orderwire.messaging.transport.frames import Range
+from orderwire.messaging.transport.inbound import (
     GAPS_MAX,
     JUMP_MAX,
     NOTICES_MAX,
@@ -15,7 +16,6 @@ from orderwire.aio.pubsub.inbound import (
     REORDER_WINDOW_NS,
     LaneInbound,
 )
-from orderwire.kernel import Instant, ms, us
 
 NOW = Instant(ms(1_000))
 RTT = ms(2)

@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from protocol_harness.two_links import End, Network, meet, pair
 
-from orderwire.aio.pubsub.frames import HEAD, DatagramKind, parse_report
-from orderwire.aio.pubsub.link import SILENCE_NS, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN
-from orderwire.aio.pubsub.outbound import HEARTBEATS_AFTER_EXPIRY_MAX
-from orderwire.kernel import Instant, ms, us
+from orderwire.base import Instant, ms, us
+from orderwire.messaging.transport.frames import HEAD, DatagramKind, parse_report
+from orderwire.messaging.transport.link import SILENCE_NS, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN
+from orderwire.messaging.transport.outbound import HEARTBEATS_AFTER_EXPIRY_MAX
 
 DELAY = ms(1)
 

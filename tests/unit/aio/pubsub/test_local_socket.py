@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from protocol_harness.endpoints import run, until
 
-from orderwire.aio.net.turn import SKIP_NS, LoopTurn
-from orderwire.aio.pubsub.local_socket import DATA, HEADER, LocalSocket
+from orderwire.messaging.transport.local_socket import DATA, HEADER, LocalSocket
+from orderwire.net.turn import SKIP_NS, LoopTurn
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])

@@ -9,13 +9,13 @@ from protocol_harness.lossy_group import converse
 from protocol_harness.two_links import End, Network, pair
 
 from orderwire import Counters, DeltaCausal, Impairment, Published
-from orderwire.aio.pubsub import frames
-from orderwire.aio.pubsub.frames import HEAD, NOTICE, SURE, DatagramKind, Way
-from orderwire.aio.pubsub.outbound import LOSSY_NS, WAITING_BYTES_MAX
-from orderwire.kernel import Instant, ms
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.base import Instant, ms
+from orderwire.messaging.transport import frames
+from orderwire.messaging.transport.frames import HEAD, NOTICE, SURE, DatagramKind, Way
+from orderwire.messaging.transport.outbound import LOSSY_NS, WAITING_BYTES_MAX
 from orderwire.trace import MemorySink
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
 
 DELAY = ms(10)
 WAY = Way(0, 1, 2, 7)

@@ -6,11 +6,11 @@ import pytest
 from protocol_harness.endpoints import Log, endpoints, run
 from protocol_harness.two_links import pair
 
-from orderwire.aio.net.impairment import Impairment
-from orderwire.aio.pubsub import frames, inbound, segments
-from orderwire.aio.pubsub.endpoint import EndpointSettings
-from orderwire.aio.pubsub.frames import AckReport, DatagramKind, Range, Way
-from orderwire.kernel import RemoteProtocolError, ms
+from orderwire.base import RemoteProtocolError, ms
+from orderwire.messaging.transport import frames, inbound, segments
+from orderwire.messaging.transport.endpoint import EndpointSettings
+from orderwire.messaging.transport.frames import AckReport, DatagramKind, Range, Way
+from orderwire.net.impairment import Impairment
 
 WAY = Way(0, 1, 1, 7)
 PDU = Random(1).randbytes(20_001)

@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
-from orderwire.aio.net.framing import FrameBuffer
-from orderwire.aio.pubsub import shared_memory
-from orderwire.aio.pubsub.shared_memory import Mappings
-from orderwire.kernel import RemoteProtocolError
+from orderwire.base import RemoteProtocolError
+from orderwire.messaging.transport import shared_memory
+from orderwire.messaging.transport.shared_memory import Mappings
+from orderwire.net.framing import FrameBuffer
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="shared memory needs Linux")
 

@@ -7,8 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.aio.pubsub.stream import FRAME_BYTES_MAX, PeerStream, StreamHello, StreamKind
-from orderwire.kernel import RemoteProtocolError
+from orderwire.base import RemoteProtocolError
+from orderwire.messaging.transport.stream import (
+    FRAME_BYTES_MAX,
+    PeerStream,
+    StreamHello,
+    StreamKind,
+)
 
 
 class Transport:

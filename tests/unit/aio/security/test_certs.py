@@ -7,10 +7,10 @@ from certificates import Authority
 from click.testing import CliRunner
 
 from orderwire import Credentials, LocalProtocolError, Participant
-from orderwire.aio.net.identity import Identity
+from orderwire.base.names import overlap
 from orderwire.cli.main import main
-from orderwire.kernel.names import overlap
-from orderwire.participant.permissions import allows
+from orderwire.messaging.permissions import allows
+from orderwire.net.identity import Identity
 
 
 def certs(*arguments):

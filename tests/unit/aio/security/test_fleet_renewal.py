@@ -10,11 +10,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from orderwire import Credentials
-from orderwire.aio.net import renewal
-from orderwire.aio.net.identity import Identity
-from orderwire.aio.security import authority
-from orderwire.aio.security.authority import Authority
 from orderwire.cli.main import main
+from orderwire.net import renewal
+from orderwire.net.identity import Identity
+from orderwire.net.security import authority
+from orderwire.net.security.authority import Authority
 
 DAY_S = 86_400
 

@@ -4,10 +4,10 @@ import asyncio
 from collections import Counter
 from random import Random
 
-from orderwire.aio.net.identity import Identity
-from orderwire.aio.security import records
-from orderwire.aio.security.keyring import Keyring
-from orderwire.aio.security.records import HEADER, REPLAY_WINDOW, Opener, Sealer
+from orderwire.net.identity import Identity
+from orderwire.net.security import records
+from orderwire.net.security.keyring import Keyring
+from orderwire.net.security.records import HEADER, REPLAY_WINDOW, Opener, Sealer
 
 
 def pair():

@@ -9,19 +9,19 @@ import pyarrow as pa
 import pytest
 from polling import DEADLINE_S
 
-from orderwire.aio.server import cluster_history
-from orderwire.aio.server.cluster_history import SPOOL, ClusterHistory
-from orderwire.aio.server.history_options import HistoryOptions
-from orderwire.aio.server.history_spool import HistorySpool
+from orderwire.audit.replicated.history import by_partition, parts_from
+from orderwire.audit.replicated.invariants import ElectionEvent, Event, Missing, RepublishEvent
 from orderwire.broker.log import LogConfig
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replication.effects import Deposed, Elected, Republished
 from orderwire.broker.replication.view import BrokerId
+from orderwire.broker.server import cluster_history
+from orderwire.broker.server.cluster_history import SPOOL, ClusterHistory
+from orderwire.broker.server.history_options import HistoryOptions
+from orderwire.broker.server.history_spool import HistorySpool
 from orderwire.trace.errors import TraceError
 from orderwire.trace.replication_schema import history_schema
-from orderwire.verify.replicated.history import by_partition, parts_from
-from orderwire.verify.replicated.invariants import ElectionEvent, Event, Missing, RepublishEvent
 
 ME = BrokerId(2)
 

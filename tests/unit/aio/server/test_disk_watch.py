@@ -6,10 +6,10 @@ from threading import Event
 
 import pytest
 
-from orderwire.aio.server import disk_watch
-from orderwire.aio.server.disk_watch import HUNG_S, RECOVERY_S, DiskWatch, disconnect_clients
 from orderwire.broker.log import DiskStorage
 from orderwire.broker.log.space import DiskSpace
+from orderwire.broker.server import disk_watch
+from orderwire.broker.server.disk_watch import HUNG_S, RECOVERY_S, DiskWatch, disconnect_clients
 
 
 class Watched:

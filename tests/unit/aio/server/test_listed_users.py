@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from orderwire.aio.server.users import apply_users
 from orderwire.broker.security.listed import LISTED, REVOKED, with_listed_password
 from orderwire.broker.security.login import Accounts
+from orderwire.broker.server.users import apply_users
 
 
 @pytest.mark.parametrize("revokes", [False, True])

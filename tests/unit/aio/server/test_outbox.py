@@ -10,8 +10,8 @@ from random import Random
 import pytest
 from polling import DEADLINE_S
 
-from orderwire.aio.server import outbox as module
-from orderwire.aio.server.outbox import FileCut, ServerOutbox
+from orderwire.broker.server import outbox as module
+from orderwire.broker.server.outbox import FileCut, ServerOutbox
 from orderwire.kafka.parts import FileSlice, Part
 
 pytestmark = pytest.mark.network

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.aio.storage.files import BrokerFiles
-from orderwire.kernel import OrderwireError
+from orderwire.base import OrderwireError
+from orderwire.broker.storage.files import BrokerFiles
 
 HERE, GONE = "0a" * 16, "0b" * 16
 

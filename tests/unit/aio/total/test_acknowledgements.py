@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from polling import DEADLINE_S
 
-from orderwire.aio.total.acknowledgements import Acknowledgements
+from orderwire.messaging.total.sockets.acknowledgements import Acknowledgements
 
 ACK = -1
 

@@ -4,8 +4,9 @@ from random import Random
 
 import pytest
 
-from orderwire.aio.total.batch import PduBatch
-from orderwire.aio.total.frames import (
+from orderwire.base import RemoteProtocolError
+from orderwire.messaging.total.sockets.batch import PduBatch
+from orderwire.messaging.total.sockets.frames import (
     DOWN,
     DOWN_HEAD_BYTES,
     HELLO,
@@ -31,9 +32,8 @@ from orderwire.aio.total.frames import (
     encode_welcome,
     kind_of,
 )
-from orderwire.aio.total.pack import decode_pack, encode_pack
-from orderwire.aio.total.pdus import decode_pdus, encode_pdu
-from orderwire.kernel import RemoteProtocolError
+from orderwire.messaging.total.sockets.pack import decode_pack, encode_pack
+from orderwire.messaging.total.sockets.pdus import decode_pdus, encode_pdu
 
 
 def test_every_frame_round_trips() -> None:

@@ -5,8 +5,8 @@ from itertools import permutations
 
 import pytest
 
-from orderwire.aio.total.pdus import Resequencer
-from orderwire.kernel import RemoteProtocolError
+from orderwire.base import RemoteProtocolError
+from orderwire.messaging.total.sockets.pdus import Resequencer
 
 
 def take(pdus, first, text, **options):
@@ -30,6 +30,6 @@ def test_a_simulated_loss_is_skipped_unless_the_next_datagram_repeats_it():
 
 
 def test_the_backlog_after_a_gap_is_bounded(monkeypatch):
-    monkeypatch.setattr("orderwire.aio.total.pdus.BACKLOG_BYTES_MAX", 1_000)
+    monkeypatch.setattr("orderwire.messaging.total.sockets.pdus.BACKLOG_BYTES_MAX", 1_000)
     with pytest.raises(RemoteProtocolError, match="wait for PDU 1"):
         take(Resequencer(Counter()), 2, "x" * 100)

@@ -4,24 +4,24 @@ from pathlib import Path
 
 import pytest
 
-from orderwire.aio.discovery.zookeeper import ZookeeperBootstrap
-from orderwire.aio.discovery.zookeeper_entries import (
+from orderwire.base import LocalProtocolError
+from orderwire.base.java import JavaMissingError
+from orderwire.messaging.discovery.core.settings import ID_SPACE_MAX
+from orderwire.messaging.discovery.sockets.zookeeper import ZookeeperBootstrap
+from orderwire.messaging.discovery.sockets.zookeeper_entries import (
     Folder,
     ZnodeEntry,
     domain_path,
     is_before,
     spread,
 )
-from orderwire.aio.net.addresses import split_address
-from orderwire.aio.zookeeper.client import SERVERS_MAX, Ensemble
-from orderwire.aio.zookeeper.server import (
+from orderwire.net.addresses import split_address
+from orderwire.net.zookeeper.client import SERVERS_MAX, Ensemble
+from orderwire.net.zookeeper.server import (
     ZookeeperServerSettings,
     _configuration,
     managed_zookeeper,
 )
-from orderwire.discovery.settings import ID_SPACE_MAX
-from orderwire.kernel import LocalProtocolError
-from orderwire.kernel.java import JavaMissingError
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from broker_harness.nodes import START, Node, decode, fetch_request
 
+from orderwire.base import NS_PER_MS
 from orderwire.broker.log import MemoryStorage, TimedOffset
 from orderwire.broker.metadata.dynamic_config import DynamicConfigDamaged
 from orderwire.broker.metadata.topic_config import ConfigSource, Refusal, parse_configs
@@ -19,7 +20,6 @@ from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import describe_configs as describe
 from orderwire.kafka.generated import incremental_alter_configs as incremental
 from orderwire.kafka.generated import produce as wire
-from orderwire.kernel import NS_PER_MS
 
 TOPIC, BROKER = 2, 4
 SET, DELETE, APPEND, SUBTRACT = range(4)

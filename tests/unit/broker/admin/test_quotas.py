@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 from broker_harness.nodes import START, Node, decode, fetch_request
 
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.broker.metadata.dynamic_config import Quota
 from orderwire.broker.quotas import FETCH, PRODUCE, REQUEST, Quotas
 from orderwire.broker.replies import Client, framed
@@ -23,7 +24,6 @@ from orderwire.kafka.generated.describe_log_dirs import DescribeLogDirsRequest
 from orderwire.kafka.generated.list_config_resources import ListConfigResourcesRequest
 from orderwire.kafka.generated.metadata import MetadataResponse
 from orderwire.kafka.generated.produce import ProduceResponse
-from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 PRECEDENCE = [
     {"user": "ann", "client-id": "app"},

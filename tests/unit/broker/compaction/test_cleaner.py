@@ -5,6 +5,7 @@ from broker_harness.compacted import compact, keyed, visible
 from broker_harness.logs import NOW_MS, batch, content, open_log
 from broker_harness.nodes import Node, decode, fetch_request
 
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.broker.compaction.job import Compaction
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import DiskStorage, LogDamaged, MemoryStorage, StorageFull, TimedOffset
@@ -33,7 +34,6 @@ from orderwire.kafka.generated.incremental_alter_configs import (
     IncrementalAlterConfigsRequest,
 )
 from orderwire.kafka.parts import FileSlice
-from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 
 class Topic:

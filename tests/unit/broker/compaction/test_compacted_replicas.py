@@ -6,6 +6,7 @@ from broker_harness.logs import batch
 from broker_harness.replica_group import ReplicaGroup
 from broker_harness.replication_cores import CORES
 
+from orderwire.base import NS_PER_MS
 from orderwire.broker.coordination.recovery import summarize_replica
 from orderwire.broker.log import LogAppended, LogConfig, MemoryStorage
 from orderwire.broker.log.compaction_state import CompactionFile
@@ -14,7 +15,6 @@ from orderwire.broker.replication.damage import open_or_set_aside
 from orderwire.broker.replication.effects import Orphaned, Replace, Republished
 from orderwire.broker.replication.settings import Mode
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS
 
 CONFIG = LogConfig(
     cleanup_policy="compact",

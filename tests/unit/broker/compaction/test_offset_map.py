@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.compaction.offset_map import BatchRecords, OffsetMap
 from orderwire.broker.wire.batch import HEADER_BYTES
 from orderwire.broker.wire.records import KafkaRecord, build_batch
-from orderwire.kernel.errors import RemoteProtocolError
 
 
 def body(records):

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 from broker_harness.nodes import Node
 
+from orderwire.base import NS_PER_S
 from orderwire.broker.consumer_groups.group_model import GroupSettings, by_topic
 from orderwire.broker.flush import Flush
 from orderwire.broker.metadata.topics import KafkaTopic
@@ -30,7 +31,6 @@ from orderwire.kafka.generated.heartbeat import HeartbeatRequest
 from orderwire.kafka.generated.join_group import JoinGroupRequest, JoinGroupRequestProtocol
 from orderwire.kafka.generated.list_groups import ListGroupsRequest
 from orderwire.kafka.generated.sync_group import SyncGroupRequest, SyncGroupRequestAssignment
-from orderwire.kernel import NS_PER_S
 
 
 class World:

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from orderwire.base import NS_PER_S, Instant, ms
 from orderwire.broker.consumer_groups.coordinator import EXPIRY_EVERY_NS, GroupCoordinator
 from orderwire.broker.consumer_groups.group_model import (
     CommittedOffset,
@@ -24,7 +25,6 @@ from orderwire.broker.consumer_groups.group_model import (
 )
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_S, Instant, ms
 
 SESSION_NS = 10 * NS_PER_S
 REBALANCE_NS = 20 * NS_PER_S

@@ -5,6 +5,7 @@ from broker_harness.group_journal import write_journal, write_snapshot
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orderwire.base import Instant
 from orderwire.broker.consumer_groups.group_model import (
     CommittedOffset,
     DurableRecord,
@@ -13,7 +14,6 @@ from orderwire.broker.consumer_groups.group_model import (
 )
 from orderwire.broker.consumer_groups.journal import GroupJournal, SnapshotDamaged
 from orderwire.broker.log import MemoryStorage
-from orderwire.kernel import Instant
 
 
 def record(number: int) -> DurableRecord:

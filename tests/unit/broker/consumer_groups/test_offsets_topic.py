@@ -9,14 +9,14 @@ from broker_harness.group_journal import write_journal, write_snapshot
 from broker_harness.nodes import START, Node, decode
 from released import unpack
 
-from orderwire.aio.cluster.recovery_files import StoppedDirectory
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.broker import internal_topics
+from orderwire.broker.cluster.recovery_files import StoppedDirectory
 from orderwire.broker.consumer_groups import group_model as model
 from orderwire.broker.consumer_groups.journal import GroupJournal
 from orderwire.broker.consumer_groups.log_records import decode_record, encode_record
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import MemoryStorage
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.settings import BrokerSettings
@@ -30,7 +30,7 @@ from orderwire.kafka.generated.join_group import JoinGroupRequest, JoinGroupRequ
 from orderwire.kafka.generated.list_groups import ListGroupsRequest
 from orderwire.kafka.generated.metadata import MetadataRequest, MetadataRequestTopic
 from orderwire.kafka.generated.sync_group import SyncGroupRequest
-from orderwire.kernel import NS_PER_MS, NS_PER_S
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 FIXTURE = Path(__file__).parents[1] / "data" / "consumer-offsets-1.log"
 COMMITTED = model.CommittedOffset(5, 2, "é", START)

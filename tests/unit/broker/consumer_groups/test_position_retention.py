@@ -6,11 +6,11 @@ from random import Random
 
 import pytest
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
 from orderwire.broker.consumer_groups.coordinator import GroupCoordinator
 from orderwire.broker.consumer_groups.group_model import CommittedOffset, GroupSettings
 from orderwire.broker.consumer_groups.log_records import decode_record, encode_records
 from orderwire.broker.retention_clock import RetentionClock, Uptime
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
 
 START = Instant(1_700_000_000 * NS_PER_S)
 YEAR_LATER = Instant(START + 365 * 86_400 * NS_PER_S)

@@ -7,7 +7,8 @@ import pytest
 from broker_harness.logs import batch
 from msgspec.structs import replace
 
-from orderwire.aio.storage.files import BrokerFiles
+from orderwire.base import NS_PER_S
+from orderwire.base.znodes import Malformed
 from orderwire.broker.coordination.layout import decode_topic, encode_topic
 from orderwire.broker.coordination.reassignment import finish_moves, merge_changes, start_moves
 from orderwire.broker.log import DiskStorage, MemoryStorage
@@ -21,8 +22,7 @@ from orderwire.broker.replication.lanes.lane import LaneFiles
 from orderwire.broker.replication.lanes.messages import CutRecord
 from orderwire.broker.replication.leadership import FIRST_PRECEDENCE_NS, PRECEDENCE_NS, Leadership
 from orderwire.broker.replication.view import Move, PartitionView
-from orderwire.kernel import NS_PER_S
-from orderwire.kernel.znodes import Malformed
+from orderwire.broker.storage.files import BrokerFiles
 
 TOPIC = KafkaTopic("t", b"t" * 16, 2, {}, ((0, 1), (1, 0)), 2)
 STORED = (Path(__file__).parents[1] / "data" / "topic-reassigned.json").read_bytes().strip()

@@ -6,8 +6,8 @@ from broker_harness.logs import batch
 from orderwire.broker.log import LogConfig, PartitionLog, StorageError
 from orderwire.broker.log.cutting import EPOCHS
 from orderwire.broker.log.epochs import EpochHistory, epoch_row
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.durable_state import DurableState
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 
 def test_starting_an_epoch_does_not_wait_for_the_disk() -> None:

@@ -6,13 +6,13 @@ import pytest
 from broker_harness.logs import NOW_MS, batch, content, everything, open_log
 from crc32c import crc32c
 
+from orderwire.base.errors import LocalProtocolError
 from orderwire.broker.log import LogAppended, LogConfig, LogDamaged, MemoryStorage, Refused
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.log.storage import StorageError
 from orderwire.broker.wire.batch import CONTROL, read_header
 from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel.errors import LocalProtocolError
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 
 def refused(result: object) -> ErrorCode:

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 from broker_harness.logs import NOW_MS, batch, everything, open_log, random_batch
 
+from orderwire.base.errors import LocalProtocolError
 from orderwire.broker.log import (
     LogAppended,
     LogDamaged,
@@ -13,8 +14,7 @@ from orderwire.broker.log import (
     Storage,
     StorageError,
 )
-from orderwire.broker.log.faulty import FaultyStorage
-from orderwire.kernel.errors import LocalProtocolError
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 SIZES = {"segment_bytes": 1_500, "index_interval_bytes": 200}
 

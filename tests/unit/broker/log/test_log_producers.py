@@ -6,8 +6,8 @@ import pytest
 from broker_harness.logs import NOW_MS, batch, open_log
 
 from orderwire.broker.log import LogAppended, MemoryStorage, PartitionLog, Refused
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.kafka.error_codes import ErrorCode
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 ID = 77
 

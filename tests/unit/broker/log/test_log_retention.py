@@ -14,10 +14,10 @@ from orderwire.broker.log import (
     Storage,
     TimedOffset,
 )
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.wire.compression import Compression
 from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 SIZE = len(batch(b"x" * 100))
 

@@ -6,12 +6,12 @@ import pytest
 from broker_harness.logs import NOW_MS, content, open_log
 
 from orderwire.broker.log import LogAppended, MemoryStorage, PartitionLog, Refused
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.log.transactions import UNVERIFIED, Aborted
 from orderwire.broker.wire.batch import TRANSACTIONAL, walk
 from orderwire.broker.wire.marker import Marker, build_marker
 from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 SMALL = {"segment_bytes": 700, "index_interval_bytes": 150, "recovery_bytes": 300}
 

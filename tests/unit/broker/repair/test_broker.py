@@ -8,7 +8,6 @@ import pytest
 from broker_harness.logs import batch
 from broker_harness.nodes import Node
 
-from orderwire.aio.storage.files import BrokerFiles
 from orderwire.broker.consumer_groups.patterns import PatternMatcher
 from orderwire.broker.coordination.directory import MetadataMismatch
 from orderwire.broker.health import offline_partitions
@@ -18,6 +17,7 @@ from orderwire.broker.log.sealed import seal
 from orderwire.broker.metadata.producer_ids import ProducerIds, StateDamaged
 from orderwire.broker.metadata.topics import TopicsDamaged, TopicSettings, TopicStore
 from orderwire.broker.settings import BrokerSettings
+from orderwire.broker.storage.files import BrokerFiles
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.create_topics import CreatableTopic, CreateTopicsRequest

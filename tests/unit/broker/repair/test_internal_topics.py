@@ -6,6 +6,7 @@ import pytest
 from broker_harness.lost_markers import damage, stored_batches
 from broker_harness.nodes import Node, decode
 
+from orderwire.base import NS_PER_MS
 from orderwire.broker import internal_topics
 from orderwire.broker.health import offline_partitions
 from orderwire.broker.log import LogConfig
@@ -21,7 +22,6 @@ from orderwire.kafka.generated import add_partitions_to_txn as adding
 from orderwire.kafka.generated import offset_commit, offset_fetch, produce
 from orderwire.kafka.generated.end_txn import EndTxnRequest
 from orderwire.kafka.generated.init_producer_id import InitProducerIdRequest
-from orderwire.kernel import NS_PER_MS
 
 OFFSETS, STATE = "__consumer_offsets", "__transaction_state"
 GROUPS = [f"station-{number}" for number in range(12)]

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from orderwire.broker.compaction.job import Compaction
 from orderwire.broker.log import LogConfig, MemoryStorage, PartitionLog
-from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.repair import opening
 from orderwire.broker.repair.salvage import FETCHED, LogSurvey, salvage
 from orderwire.broker.settings import BrokerSettings
@@ -22,6 +21,7 @@ from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import list_offsets
+from orderwire_lab.sim.faulty_storage import FaultyStorage, PowerFailure
 
 CONFIG = LogConfig(segment_bytes=700)
 SEEDS = range(6)

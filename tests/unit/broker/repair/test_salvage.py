@@ -19,13 +19,13 @@ from orderwire.broker.log import (
     Storage,
     StorageFull,
 )
-from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.repair.opening import open_log
 from orderwire.broker.repair.salvage import FETCHED, salvage
 from orderwire.broker.wire.batch import walk
 from orderwire.broker.wire.records import KafkaRecord, build_batch, read_records
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import FileSlice
+from orderwire_lab.sim.faulty_storage import FaultyStorage, PowerFailure
 
 CONFIG = LogConfig(segment_bytes=400, index_interval_bytes=64)
 BATCHES = 14

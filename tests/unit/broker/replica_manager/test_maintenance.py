@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from orderwire.base import NS_PER_S, Instant
 from orderwire.broker.metadata.cluster import BrokerAddress, Done, placed
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import KafkaTopic
@@ -17,7 +18,6 @@ from orderwire.broker.replica_manager.maintenance import (
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.settings import BrokerSettings
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_S, Instant
 
 NOW = Instant(1_700_000_000_000_000_000)
 

@@ -4,11 +4,11 @@ from collections.abc import Callable
 
 import pytest
 
+from orderwire.base import Instant
 from orderwire.broker.log import LogAppended, LogConfig, MemoryStorage, PartitionLog
 from orderwire.broker.replica_manager import refused_producers
 from orderwire.broker.replica_manager.refused_producers import PATIENCE_NS, RefusedProducers
 from orderwire.broker.wire.records import KafkaRecord, build_batch
-from orderwire.kernel import Instant
 
 TOPIC = b"t" * 16
 

@@ -5,9 +5,9 @@ from broker_harness import replication_lanes
 from broker_harness.replication_cores import CORES
 from broker_harness.replication_lanes import Side, batch
 
+from orderwire.base import NS_PER_S
 from orderwire.broker.replication.leadership import CONGESTION_MAX_NS
 from orderwire.broker.replication.settings import Mode
-from orderwire.kernel import NS_PER_S
 
 pytestmark = pytest.mark.paper("S004:R5")
 

@@ -6,6 +6,7 @@ import pytest
 from broker_harness.counting_storage import CountingStorage
 from broker_harness.replica_group import ReplicaGroup
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.log import LogAppended, LogConfig, LogDamaged, PartitionLog
 from orderwire.broker.replication.active.replica import ActiveActiveReplica
 from orderwire.broker.replication.damage import open_or_set_aside
@@ -15,7 +16,6 @@ from orderwire.broker.replication.standby.replica import ActiveStandby
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import HEADER_BYTES
 from orderwire.broker.wire.records import KafkaRecord, build_batch
-from orderwire.kernel import NS_PER_MS, Instant
 
 MODES = list(Mode)
 NAMES = [mode.value for mode in MODES]

@@ -6,9 +6,9 @@ import pytest
 from broker_harness.logs import placed
 
 from orderwire.broker.log import LogDamaged, MemoryStorage
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.active.orphans import Orphans
 from orderwire.broker.replication.durable_state import DurableState
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 
 @pytest.mark.paper("S004:R2")

@@ -2,12 +2,12 @@
 
 import msgspec
 
+from orderwire.base import NS_PER_S, Instant
 from orderwire.broker.log import LogConfig, MemoryStorage, PartitionLog
 from orderwire.broker.replication.durable_state import DurableState
 from orderwire.broker.replication.effects import Elect, LostRange, RecordLoss, ReportEvent, Resign
 from orderwire.broker.replication.leadership import PRECEDENCE_NS, Leadership
 from orderwire.broker.replication.view import BrokerId, Loss, PartitionView
-from orderwire.kernel import NS_PER_S, Instant
 
 ME, FIRST, THIRD = BrokerId(1), BrokerId(0), BrokerId(2)
 ALL = (FIRST, ME, THIRD)

@@ -7,12 +7,12 @@ from broker_harness.replica_group import ReplicaGroup
 from broker_harness.replication_lanes import Side, batch
 from broker_harness.standby_group import Group, running
 
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.replication.settings import Coordination, OrphanPolicy, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 
 def configure(group: Group, **changes: Any) -> None:

@@ -4,6 +4,7 @@ from itertools import product
 
 import pytest
 
+from orderwire.base.errors import LocalProtocolError
 from orderwire.broker.security.acls import (
     BINDINGS_MAX,
     Acls,
@@ -18,7 +19,6 @@ from orderwire.broker.security.acls import (
     encode_rules,
     match_filters,
 )
-from orderwire.kernel.errors import LocalProtocolError
 
 TOPIC = ResourceType.TOPIC
 

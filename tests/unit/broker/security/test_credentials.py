@@ -2,6 +2,7 @@
 
 import pytest
 
+from orderwire.base.errors import LocalProtocolError
 from orderwire.broker.security.credentials import (
     ITERATIONS_MAX,
     SCRAM,
@@ -12,7 +13,6 @@ from orderwire.broker.security.credentials import (
     credentials_unless,
     prepared,
 )
-from orderwire.kernel.errors import LocalProtocolError
 
 SALT = b"salt of 24 bytes or so.."
 

@@ -6,6 +6,7 @@ from base64 import b64decode, b64encode
 
 import pytest
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.security.credentials import SCRAM, Credential, Mechanism
 from orderwire.broker.security.login import (
     Accounts,
@@ -22,7 +23,6 @@ from orderwire.broker.security.scram import (
     ScramServer,
 )
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel.errors import RemoteProtocolError
 
 SECRET = bytes(range(32))
 SALT = b64decode("W22ZaJ0SNY7soEsUEjb6gQ==")

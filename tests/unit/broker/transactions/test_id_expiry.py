@@ -1,5 +1,6 @@
 """A transactional id expires only while its broker runs."""
 
+from orderwire.base import NS_PER_MS
 from orderwire.broker.retention_clock import RetentionClock, Uptime
 from orderwire.broker.transactions.coordinator import TransactionCoordinator
 from orderwire.broker.transactions.model import (
@@ -7,7 +8,6 @@ from orderwire.broker.transactions.model import (
     TransactionCounters,
     TransactionSettings,
 )
-from orderwire.kernel import NS_PER_MS
 
 DAY_MS, STOPPED_MS = 86_400_000, 1_700_000_000_000
 

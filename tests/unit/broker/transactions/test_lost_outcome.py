@@ -7,6 +7,7 @@ from broker_harness.lost_markers import damage, stored_batches
 from broker_harness.nodes import Node, decode, fetch_request
 from msgspec.structs import replace
 
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.broker.replies import Reply
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions.doubts import Doubt, read_doubts, write_doubts
@@ -21,7 +22,6 @@ from orderwire.kafka.generated import txn_offset_commit as pending
 from orderwire.kafka.generated.add_offsets_to_txn import AddOffsetsToTxnRequest
 from orderwire.kafka.generated.end_txn import EndTxnRequest
 from orderwire.kafka.generated.init_producer_id import InitProducerIdRequest
-from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 STATE = "__transaction_state"
 

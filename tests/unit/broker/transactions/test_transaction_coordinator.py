@@ -2,6 +2,7 @@
 
 import pytest
 
+from orderwire.base import NS_PER_S
 from orderwire.broker.transactions.coordinator import TransactionCoordinator
 from orderwire.broker.transactions.model import (
     EPOCH_MAX,
@@ -11,7 +12,6 @@ from orderwire.broker.transactions.model import (
     TxnState,
 )
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_S
 
 T = [("t", 0)]
 

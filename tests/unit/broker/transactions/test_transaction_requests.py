@@ -11,9 +11,9 @@ from broker_harness.replicated_world import World
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import MemoryStorage, Refused
-from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.metadata.cluster import Question
 from orderwire.broker.replies import Reply
 from orderwire.broker.security.acls import (
@@ -45,7 +45,7 @@ from orderwire.kafka.generated.txn_offset_commit import (
     TxnOffsetCommitRequestPartition,
     TxnOffsetCommitRequestTopic,
 )
-from orderwire.kernel import NS_PER_MS, NS_PER_S
+from orderwire_lab.sim.faulty_storage import FaultyStorage, PowerFailure
 
 
 class Disks(dict):

@@ -5,10 +5,10 @@ from random import Random
 import pytest
 from broker_harness.logs import NOW_MS
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.wire.batch import HEADER_BYTES
 from orderwire.broker.wire.record_scan import timestamp_range
 from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
-from orderwire.kernel.errors import RemoteProtocolError
 
 
 def by_reader(batch):

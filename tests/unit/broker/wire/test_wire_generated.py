@@ -6,7 +6,7 @@ from struct import pack
 
 import pytest
 
-from orderwire.kafka import generate
+from orderwire.base.errors import LocalProtocolError, RemoteProtocolError
 from orderwire.kafka.apis import API_BY_KEY, APIS, ApiKey
 from orderwire.kafka.codec import uvarint
 from orderwire.kafka.generated import consumer_protocol, headers
@@ -31,7 +31,7 @@ from orderwire.kafka.generated.produce import (
     encode_produce_request,
 )
 from orderwire.kafka.parts import FileSlice
-from orderwire.kernel.errors import LocalProtocolError, RemoteProtocolError
+from orderwire_lab.codegen import generate
 
 GENERATED = Path(generate.__file__).parent / "generated"
 

@@ -21,14 +21,14 @@ import msgspec
 import pytest
 from kio.serial import entity_reader, entity_writer
 
+from orderwire.base.errors import LocalProtocolError, RemoteProtocolError
 from orderwire.kafka.apis import APIS, Api
-from orderwire.kafka.definitions import snake_case
 from orderwire.kafka.generated.api_versions import (
     ApiVersionsResponse,
     encode_api_versions_response,
 )
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel.errors import LocalProtocolError, RemoteProtocolError
+from orderwire_lab.codegen.definitions import snake_case
 
 _KAFKA_PYTHON = (
     kafka.protocol.admin,

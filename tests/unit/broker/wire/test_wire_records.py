@@ -5,11 +5,11 @@ from random import Random
 import pytest
 from kafka.record.memory_records import MemoryRecords, MemoryRecordsBuilder
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.wire import compression
 from orderwire.broker.wire.batch import CRC_FROM, place, read_header, walk
 from orderwire.broker.wire.compression import Compression, compress, decompress
 from orderwire.broker.wire.records import KafkaRecord, build_batch, read_records
-from orderwire.kernel.errors import RemoteProtocolError
 
 CODECS = list(Compression)
 

@@ -7,11 +7,17 @@ from typing import Any
 import pytest
 from polling import DEADLINE_S, Poller
 
-from orderwire.discovery.domains import with_entrance
-from orderwire.discovery.map_codec import encode_map
-from orderwire.discovery.maps import EndpointData, EndpointKind, ForeignData, Map, ParticipantData
-from orderwire.participant.discovery.foreign import Foreigners
-from orderwire.participant.discovery.peers import Offers, address_of, entrance_text, means
+from orderwire.messaging.discovery.core.domains import with_entrance
+from orderwire.messaging.discovery.core.map_codec import encode_map
+from orderwire.messaging.discovery.core.maps import (
+    EndpointData,
+    EndpointKind,
+    ForeignData,
+    Map,
+    ParticipantData,
+)
+from orderwire.messaging.discovery.foreign import Foreigners
+from orderwire.messaging.discovery.peers import Offers, address_of, entrance_text, means
 
 READER, WRITER = EndpointKind
 

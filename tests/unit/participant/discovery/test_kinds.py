@@ -4,11 +4,11 @@ import asyncio
 
 from virtual_loop import VirtualLoop
 
-from orderwire.discovery.map_codec import encode_map
-from orderwire.discovery.maps import Map, ParticipantData
-from orderwire.discovery.messages import MapRecord
-from orderwire.discovery.summaries import encode_summary, summary_of
-from orderwire.participant.discovery.kinds import SETTLE_S, Kinds
+from orderwire.messaging.discovery.core.map_codec import encode_map
+from orderwire.messaging.discovery.core.maps import Map, ParticipantData
+from orderwire.messaging.discovery.core.messages import MapRecord
+from orderwire.messaging.discovery.core.summaries import encode_summary, summary_of
+from orderwire.messaging.discovery.kinds import SETTLE_S, Kinds
 
 ANA = ParticipantData("guid", "ana")
 WHOLE = MapRecord(1, encode_map(Map.of(ANA)))

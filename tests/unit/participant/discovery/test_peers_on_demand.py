@@ -4,12 +4,18 @@ from random import Random
 
 import pytest
 
-from orderwire.discovery.map_codec import decode, encode_delta, encode_map
-from orderwire.discovery.maps import EndpointData, EndpointKind, Map, ParticipantData, difference
-from orderwire.discovery.messages import MapRecord
-from orderwire.kernel import ProcessId
-from orderwire.participant.discovery import peers
-from orderwire.participant.discovery.peers import Concern, Offers, Peer, read_peer
+from orderwire.base import ProcessId
+from orderwire.messaging.discovery import peers
+from orderwire.messaging.discovery.core.map_codec import decode, encode_delta, encode_map
+from orderwire.messaging.discovery.core.maps import (
+    EndpointData,
+    EndpointKind,
+    Map,
+    ParticipantData,
+    difference,
+)
+from orderwire.messaging.discovery.core.messages import MapRecord
+from orderwire.messaging.discovery.peers import Concern, Offers, Peer, read_peer
 
 LEVELS = ("a", "b", "cc")
 PATTERNS = ("*", "**", "a/*", "a/**", "*/b", "**/cc", "a/*/cc", "b/**/a")
@@ -64,7 +70,7 @@ def test_endpoints_of_an_unrelated_peer_are_not_decoded(monkeypatch: pytest.Monk
     elsewhere = Offers([EndpointData(0, EndpointKind.READER, "chat/**")])
     made = []
     monkeypatch.setattr(
-        "orderwire.discovery.map_codec.EndpointData",
+        "orderwire.messaging.discovery.core.map_codec.EndpointData",
         lambda *fields: made.append(fields) or EndpointData(*fields),
     )
     for own, count in ((nothing, 0), (elsewhere, 0), (one, 1)):

@@ -9,10 +9,10 @@ from polling import DEADLINE_S
 from protocol_harness.recorded_domain import RecordedDomain, begin
 
 from orderwire import Participant, Trace
-from orderwire.discovery.fdp import FdpNode
-from orderwire.discovery.settings import FEW_MESSAGES
-from orderwire.kernel import NS_PER_S, LocalProtocolError, ProcessId
-from orderwire.participant.discovery.trace import (
+from orderwire.base import NS_PER_S, LocalProtocolError, ProcessId
+from orderwire.messaging.discovery.core.fdp import FdpNode
+from orderwire.messaging.discovery.core.settings import FEW_MESSAGES
+from orderwire.messaging.discovery.trace import (
     DiscoveryJournal,
     DiscoveryRecorder,
     discovery_run,
@@ -122,7 +122,7 @@ def test_tracing_modules_are_loaded_before_joining() -> None:
     program = (
         "import asyncio, sys\n"
         "from orderwire import Participant, Trace\n"
-        "from orderwire.participant.discovery.discovering import Discovering\n"
+        "from orderwire.messaging.discovery.discovering import Discovering\n"
         "async def opened(self, **_):\n"
         "    print('pyarrow' in sys.modules)\n"
         "    raise TimeoutError\n"

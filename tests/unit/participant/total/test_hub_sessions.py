@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from orderwire import Persistent
-from orderwire.aio.net.identity import Identity
-from orderwire.ordering.total.pdu import Member
-from orderwire.participant.total.durable.reports import StreamInfo
-from orderwire.participant.total.hub import messages as m
-from orderwire.participant.total.hub.sessions import HubSessions
-from orderwire.participant.total.hub.state import HubState
+from orderwire.messaging.total.core.pdu import Member
+from orderwire.messaging.total.durable.reports import StreamInfo
+from orderwire.messaging.total.hub import messages as m
+from orderwire.messaging.total.hub.sessions import HubSessions
+from orderwire.messaging.total.hub.state import HubState
+from orderwire.net.identity import Identity
 
 HUB = Member(0, 1)
 
@@ -82,7 +82,7 @@ def test_clients_get_one_order_and_a_copy_of_the_state_continues_alike(seed):
 
 
 def test_a_client_that_never_reads_is_excluded_at_the_limit(monkeypatch):
-    monkeypatch.setattr("orderwire.participant.total.hub.sessions.BEHIND_BYTES_MAX", 100_000)
+    monkeypatch.setattr("orderwire.messaging.total.hub.sessions.BEHIND_BYTES_MAX", 100_000)
     sessions = started()
     for session in 1, 2:
         sessions.apply(HUB, attached(session), 0)

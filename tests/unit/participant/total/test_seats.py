@@ -5,10 +5,10 @@ import contextlib
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orderwire.kernel import Instant, ProcessId, RemoteProtocolError
-from orderwire.ordering.total.pdu import Member
-from orderwire.participant.envelopes import pack_envelopes
-from orderwire.participant.total.payload import (
+from orderwire.base import Instant, ProcessId, RemoteProtocolError
+from orderwire.messaging.envelopes import pack_envelopes
+from orderwire.messaging.total.core.pdu import Member
+from orderwire.messaging.total.payload import (
     Greeting,
     WriteEntry,
     decode,
@@ -17,8 +17,8 @@ from orderwire.participant.total.payload import (
     encode_stamp,
     head,
 )
-from orderwire.participant.total.seats import Seats
-from orderwire.persistence.samples import Envelope
+from orderwire.messaging.total.seats import Seats
+from orderwire.records.samples import Envelope
 
 
 def member(process: int, incarnation: int = 1) -> Member:

@@ -11,6 +11,10 @@ import pytest
 from click.testing import CliRunner
 from lake_harness.memory_client import MemoryClient, MemoryMessage
 
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.report import example_rows
+from orderwire.audit.verdict import Verdict
 from orderwire.cli.audit import follow as command
 from orderwire.cli.main import main
 from orderwire.pipeline import PipelineError, TopicChangedError, follow_audit
@@ -18,16 +22,12 @@ from orderwire.pipeline.analysis.audit import follow, trace_cursor
 from orderwire.pipeline.analysis.audit.live import AuditProgress, LiveAudit
 from orderwire.pipeline.log.offsets import TopicPartition, Watermarks
 from orderwire.pipeline.storage.lake_files import exclusive
-from orderwire.research.generators.synthetic import (
+from orderwire.trace.reader import record_bytes
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.trace.reader import record_bytes
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.report import example_rows
-from orderwire.verify.verdict import Verdict
 
 SOURCE = "trace@memory:1"
 MEMBERS = 3

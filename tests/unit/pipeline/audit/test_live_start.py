@@ -5,9 +5,9 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
+from orderwire.audit.verdict import Verdict
 from orderwire.pipeline.analysis.audit import live as live_audit
 from orderwire.pipeline.analysis.audit.live import LiveAudit
-from orderwire.verify.verdict import Verdict
 
 
 class NoRecords:

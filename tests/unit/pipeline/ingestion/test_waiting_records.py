@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from orderwire.persistence.status.records import StreamStatus
 from orderwire.pipeline.account.readings import Surveyed
 from orderwire.pipeline.ingestion.auto.log_retention import LogRetention
 from orderwire.pipeline.ingestion.auto.lookahead import WaitingRecords
 from orderwire.pipeline.ingestion.auto.settlement import Settlement
+from orderwire.records.status.records import StreamStatus
 
 DAY_MS = 86_400_000
 

@@ -8,11 +8,11 @@ from certificates import Authority
 from confluent_kafka import Producer
 from polling import DEADLINE_S
 
-from orderwire.aio.launch.broker import BrokerProcess
-from orderwire.kernel.java import find_java
+from orderwire.base.java import find_java
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.java_settings import translate
 from orderwire.pipeline.log.kafka_client import KafkaClient
+from orderwire.server.broker import BrokerProcess
 
 PLAIN = "org.apache.kafka.common.security.plain.PlainLoginModule required"
 

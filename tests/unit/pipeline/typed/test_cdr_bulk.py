@@ -9,8 +9,8 @@ import pytest
 from orderwire.pipeline.decoding.encodings import cdr_bulk
 from orderwire.pipeline.decoding.encodings.columns import ValueRows
 from orderwire.pipeline.decoding.encodings.readers import reader_of
-from orderwire.schemas import Schema, SchemaError
-from orderwire.schemas.fields import Fit
+from orderwire.records.schemas import Schema, SchemaError
+from orderwire.records.schemas.fields import Fit
 
 VALUES = {
     "bool": [False, True],

@@ -16,7 +16,7 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.typed.debezium.mirror import Mirror
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS, DecodeTask
 from orderwire.pipeline.storage.parts import dataset
-from orderwire.schemas import Schema
+from orderwire.records.schemas import Schema
 
 
 @dataclass

@@ -29,7 +29,7 @@ from registry_harness.producers import (
 )
 from registry_harness.server import RegistryServer
 
-from orderwire.aio.security.authority import Authority
+from orderwire.net.security.authority import Authority
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.encodings import proto_files
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
@@ -38,7 +38,7 @@ from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.errors import OptionError, SchemaLookupError
 from orderwire.pipeline.ingestion.failures import outage_of
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS, DecodeTask
-from orderwire.schemas import Schema
+from orderwire.records.schemas import Schema
 
 AT = datetime(2024, 3, 9, 16, 0, 0, 123000, UTC)
 

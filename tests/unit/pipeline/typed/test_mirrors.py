@@ -14,11 +14,11 @@ from polling import DEADLINE_S
 from pyspark.sql.types import StringType, StructField, StructType
 from registry_harness.server import RegistryServer
 
-from orderwire.aio.launch.broker import BrokerProcess
 from orderwire.pipeline import Lake, OptionError, TopicSource, ingest_table
 from orderwire.pipeline.ingestion.typed.debezium.mirror import FOLDER
 from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.pipeline.maintenance.operations import optimize, vacuum
+from orderwire.server.broker import BrokerProcess
 
 
 @pytest.fixture(scope="module")

@@ -3,10 +3,10 @@
 import pytest
 from click.testing import CliRunner
 
+from orderwire.base.paths import UnsupportedLocationError
+from orderwire.base.tabular.locations import S3_VARIABLES, locate
 from orderwire.cli.main import main
-from orderwire.kernel.paths import UnsupportedLocationError
 from orderwire.pipeline.errors import OUT_OF_MEMORY, SparkMemoryError
-from orderwire.tabular.locations import S3_VARIABLES, locate
 
 INGEST = "ingest --bootstrap 127.0.0.1:0 --topic t"
 

@@ -15,8 +15,6 @@ from registry_harness.producers import avro_bytes, framed_avro, logical, record,
 from registry_harness.server import RegistryServer
 from registry_harness.tables import Table
 
-from orderwire.persistence.records import SCHEMA_HEADER
-from orderwire.persistence.schemas import reference
 from orderwire.pipeline.decoding.declarations import with_partition_columns
 from orderwire.pipeline.decoding.encodings import keys, proto_files
 from orderwire.pipeline.decoding.encodings.columns import PayloadReader
@@ -25,7 +23,9 @@ from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
 from orderwire.pipeline.decoding.kinds import EMPTY
 from orderwire.pipeline.errors import OptionError
-from orderwire.schemas import Schema
+from orderwire.records.records import SCHEMA_HEADER
+from orderwire.records.schema_topic import reference
+from orderwire.records.schemas import Schema
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def test_a_row_names_its_type_and_schema(table, registry, monkeypatch):
     paid, taken = (record(f"bank.{name}", amount="long") for name in ("Deposited", "Withdrawn"))
     row, sale = {"amount": 5}, Schema.from_type(Sale)
     monkeypatch.setattr(
-        "orderwire.persistence.schemas.LogSchemas.load",
+        "orderwire.records.schema_topic.LogSchemas.load",
         lambda log, _: log.known.update({sale.id: sale}),
     )
     values = [framed_avro(registry, each, row) for each in (paid, taken)]

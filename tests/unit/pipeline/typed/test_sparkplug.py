@@ -30,11 +30,6 @@ from registry_harness.sparkplug import (
 )
 from registry_harness.sparkplug_sessions import REORDERINGS, delayed, sessions, shuffled
 
-from orderwire.bridges.mqtt.sparkplug import NodeSequences
-from orderwire.bridges.names import topic_name
-from orderwire.bridges.report import Report
-from orderwire.persistence.names import kafka_name
-from orderwire.persistence.records import HEADER, RecordHeader, encode_header, with_correction
 from orderwire.pipeline.decoding.formats.sparkplug.births import arrival
 from orderwire.pipeline.decoding.formats.sparkplug.format import Sparkplug
 from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows
@@ -45,6 +40,11 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.typed.task import DecodeTask
 from orderwire.pipeline.log.arrow import record_batches
 from orderwire.pipeline.log.offsets import TopicPartition
+from orderwire.recorder.mqtt.sparkplug import NodeSequences
+from orderwire.recorder.names import topic_name
+from orderwire.recorder.report import Report
+from orderwire.records.names import kafka_name
+from orderwire.records.records import HEADER, RecordHeader, encode_header, with_correction
 
 AT_MS, AT = 1_710_000_000_123, datetime(2024, 3, 9, 16, 0, 0, 123000, UTC)
 INT32, TEXT = 3, 12

@@ -12,14 +12,14 @@ from lake_harness.reference_plant import Row
 from lake_harness.tag_rows import RECORDED, records_of, row_maker, rows_by_offset
 from registry_harness import sparkplug
 
-from orderwire.persistence.records import PREFIX_HEADER, SCHEMA_HEADER
-from orderwire.persistence.schemas import reference
 from orderwire.pipeline.decoding.encodings.framing import SchemaReference
 from orderwire.pipeline.decoding.formats.tags.readings import LEAVES_MAX
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.source.options import parse_options
-from orderwire.schemas import Schema
+from orderwire.records.records import PREFIX_HEADER, SCHEMA_HEADER
+from orderwire.records.schema_topic import reference
+from orderwire.records.schemas import Schema
 
 AT = datetime(2026, 3, 2, 8, tzinfo=UTC)
 LATER = AT + timedelta(seconds=1)

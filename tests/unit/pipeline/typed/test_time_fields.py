@@ -26,7 +26,7 @@ from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.decoding.rows import RowMaker
 from orderwire.pipeline.decoding.time_fields import MISSING, read_time, read_times
 from orderwire.pipeline.errors import OptionError
-from orderwire.schemas import Schema
+from orderwire.records.schemas import Schema
 
 TIMESTAMP, DOUBLE, STRING = types.TimestampType(), types.DoubleType(), types.StringType()
 BERLIN = "Europe/Berlin"

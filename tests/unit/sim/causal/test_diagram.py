@@ -2,11 +2,11 @@
 
 from msgspec.structs import replace
 
-from orderwire.research.sim.causal.artifacts import diagram, first_ordered_pair
-from orderwire.research.sim.causal.diagram import chain, explain, space_time
-from orderwire.research.sim.causal.run import simulate
-from orderwire.research.sim.causal.scenarios import SCENARIOS
 from orderwire.trace.events import Event, EventKind
+from orderwire_lab.sim.causal.artifacts import diagram, first_ordered_pair
+from orderwire_lab.sim.causal.diagram import chain, explain, space_time
+from orderwire_lab.sim.causal.run import simulate
+from orderwire_lab.sim.causal.scenarios import SCENARIOS
 
 
 class Pen:

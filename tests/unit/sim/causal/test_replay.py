@@ -7,19 +7,19 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from orderwire.kernel import (
+from orderwire.base import (
     Input,
     InputsHeader,
     Instant,
     ProcessId,
     write_input,
 )
-from orderwire.ordering.catalog import ALGORITHMS, Algorithm
-from orderwire.ordering.settings import OrderingSettings
-from orderwire.ordering.unordered import UnorderedCore
-from orderwire.research.sim.causal.replay import FAMILY, replay_inputs, replay_line
-from orderwire.research.sim.causal.run import simulate
-from orderwire.research.sim.causal.scenarios import SCENARIOS
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm
+from orderwire.messaging.causal.core.settings import OrderingSettings
+from orderwire.messaging.causal.core.unordered import UnorderedCore
+from orderwire_lab.sim.causal.replay import FAMILY, replay_inputs, replay_line
+from orderwire_lab.sim.causal.run import simulate
+from orderwire_lab.sim.causal.scenarios import SCENARIOS
 
 
 @pytest.mark.parametrize("algorithm", ["unordered", "fifo", "jang-delta"])

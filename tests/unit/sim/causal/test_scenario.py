@@ -7,10 +7,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from orderwire.kernel import ms
-from orderwire.ordering.settings import OrderingSettings
-from orderwire.research.sim.causal.run import simulate
-from orderwire.research.sim.causal.scenario import (
+from orderwire.audit.verdict import Verdict
+from orderwire.base import ms
+from orderwire.messaging.causal.core.settings import OrderingSettings
+from orderwire.trace.events import EventKind
+from orderwire_lab.sim.causal.run import simulate
+from orderwire_lab.sim.causal.scenario import (
     CausalFaults,
     Crash,
     LivenessPhase,
@@ -20,13 +22,11 @@ from orderwire.research.sim.causal.scenario import (
     Workload,
     read_scenario,
 )
-from orderwire.research.sim.causal.scenarios import SCENARIOS, find_scenario
-from orderwire.research.sim.causal.swarm import drawn
-from orderwire.research.sim.engine.delays import Constant, Exponential
-from orderwire.research.sim.engine.host import Computation
-from orderwire.research.sim.engine.network import NetworkSettings
-from orderwire.trace.events import EventKind
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.sim.causal.scenarios import SCENARIOS, find_scenario
+from orderwire_lab.sim.causal.swarm import drawn
+from orderwire_lab.sim.engine.delays import Constant, Exponential
+from orderwire_lab.sim.engine.host import Computation
+from orderwire_lab.sim.engine.network import NetworkSettings
 
 SETTINGS = OrderingSettings(members=3, lifetime_ns=ms(50))
 

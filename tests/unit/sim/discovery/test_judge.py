@@ -2,10 +2,10 @@
 
 import pytest
 
-from orderwire.discovery.messages import Contact, Row, Status
-from orderwire.discovery.settings import BootstrapSettings, DiscoverySettings
-from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.research.sim.discovery.world import DiscoveryWorld
+from orderwire.base import NS_PER_MS, NS_PER_S
+from orderwire.messaging.discovery.core.messages import Contact, Row, Status
+from orderwire.messaging.discovery.core.settings import BootstrapSettings, DiscoverySettings
+from orderwire_lab.sim.discovery.world import DiscoveryWorld
 
 
 def domain(names: str, id_space: int = 16) -> DiscoveryWorld:

@@ -3,18 +3,18 @@
 import pytest
 from msgspec.structs import replace
 
-from orderwire.discovery.messages import CONTACT_BYTES, HEAD_BYTES, ROW_BYTES
-from orderwire.kernel import ms
-from orderwire.research.sim.discovery.lan import (
+from orderwire.base import ms
+from orderwire.messaging.discovery.core.messages import CONTACT_BYTES, HEAD_BYTES, ROW_BYTES
+from orderwire_lab.sim.discovery.lan import (
     DiscoveryResult,
     DiscoveryScenario,
     Ids,
     Variant,
     run_discovery,
 )
-from orderwire.research.sim.discovery.population import case, mixed, uniform
-from orderwire.research.sim.discovery.upkeep import UpkeepPlan, run_upkeep
-from orderwire.research.sim.switched.lan import LanSettings
+from orderwire_lab.sim.discovery.population import case, mixed, uniform
+from orderwire_lab.sim.discovery.upkeep import UpkeepPlan, run_upkeep
+from orderwire_lab.sim.switched.lan import LanSettings
 
 EXACT = [each for each in Variant if not each.literal]
 

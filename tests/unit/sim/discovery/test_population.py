@@ -2,7 +2,7 @@
 
 import pytest
 
-from orderwire.research.sim.discovery.population import (
+from orderwire_lab.sim.discovery.population import (
     TABLE_3_PARTICIPANTS,
     TABLE_4_ENDPOINTS,
     TABLE_4_ENDPOINTS_PRINTED,

@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
-from orderwire.kernel import ms
-from orderwire.research.baselines.discovery.sdp_settings import MODERN, PAPER, VENDORS
-from orderwire.research.sim.discovery.population import TopicPopulation, uniform
-from orderwire.research.sim.discovery.sdp_run import SdpScenario, run_sdp
-from orderwire.research.sim.switched.lan import LanSettings
+from orderwire.base import ms
+from orderwire_lab.baselines.discovery.sdp_settings import MODERN, PAPER, VENDORS
+from orderwire_lab.sim.discovery.population import TopicPopulation, uniform
+from orderwire_lab.sim.discovery.sdp_run import SdpScenario, run_sdp
+from orderwire_lab.sim.switched.lan import LanSettings
 
 S = ms(1_000)
 ROOMY = LanSettings(host_queue_bytes=None, switch_queue_bytes=None)

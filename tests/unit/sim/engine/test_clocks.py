@@ -4,8 +4,8 @@ from itertools import pairwise
 
 import pytest
 
-from orderwire.kernel import stream
-from orderwire.research.sim.engine.clocks import BoundedClock, ClockSettings, TrueClock, clocks
+from orderwire.base import stream
+from orderwire_lab.sim.engine.clocks import BoundedClock, ClockSettings, TrueClock, clocks
 
 
 @pytest.mark.parametrize("rate_ppm", [-5_000, 0, 1, 5_000, 100_000])

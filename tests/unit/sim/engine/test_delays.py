@@ -2,8 +2,8 @@
 
 import pytest
 
-from orderwire.kernel import stream
-from orderwire.research.sim.engine.delays import (
+from orderwire.base import stream
+from orderwire_lab.sim.engine.delays import (
     Bimodal,
     Constant,
     Delay,

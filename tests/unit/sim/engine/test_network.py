@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from orderwire.kernel import Via, stream
-from orderwire.research.sim.engine.delays import Bimodal, Constant, Uniform
-from orderwire.research.sim.engine.network import LinkDelay, NetworkSettings, SimNetwork
-from orderwire.research.sim.engine.world import World
+from orderwire.base import Via, stream
+from orderwire_lab.sim.engine.delays import Bimodal, Constant, Uniform
+from orderwire_lab.sim.engine.network import LinkDelay, NetworkSettings, SimNetwork
+from orderwire_lab.sim.engine.world import World
 
 DATAGRAM, STREAM = Via.DATAGRAM, Via.STREAM
 

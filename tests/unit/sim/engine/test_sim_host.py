@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from orderwire.kernel import (
+from orderwire.base import (
     Broadcast,
     Effects,
     Indicate,
@@ -20,11 +20,11 @@ from orderwire.kernel import (
     Woken,
     stream,
 )
-from orderwire.research.sim.engine.clocks import BoundedClock, ProcessClock, TrueClock
-from orderwire.research.sim.engine.delays import Constant
-from orderwire.research.sim.engine.host import ChargedHost, Computation, SimHost
-from orderwire.research.sim.engine.network import NetworkSettings, SimNetwork
-from orderwire.research.sim.engine.world import COMMAND, World
+from orderwire_lab.sim.engine.clocks import BoundedClock, ProcessClock, TrueClock
+from orderwire_lab.sim.engine.delays import Constant
+from orderwire_lab.sim.engine.host import ChargedHost, Computation, SimHost
+from orderwire_lab.sim.engine.network import NetworkSettings, SimNetwork
+from orderwire_lab.sim.engine.world import COMMAND, World
 
 
 class Ping(msgspec.Struct, frozen=True):

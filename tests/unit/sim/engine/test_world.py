@@ -4,7 +4,7 @@ import gc
 
 import pytest
 
-from orderwire.research.sim.engine.world import ARRIVAL, COMMAND, EARLY_COMMAND, FAULT, TIMER, World
+from orderwire_lab.sim.engine.world import ARRIVAL, COMMAND, EARLY_COMMAND, FAULT, TIMER, World
 
 
 def test_one_instant_runs_by_priority_then_by_schedule() -> None:

@@ -5,14 +5,14 @@ from typing import Any
 
 import pytest
 
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication import effects
 from orderwire.broker.replication.active import messages as active_active_messages
 from orderwire.broker.replication.lanes import messages as lane_messages
 from orderwire.broker.replication.standby import messages as active_standby_messages
 from orderwire.broker.replication.view import BrokerId
-from orderwire.research.sim.replication.flips import flip_bit
-from orderwire.research.sim.replication.moments import (
+from orderwire_lab.sim.faulty_storage import FaultyStorage
+from orderwire_lab.sim.replication.flips import flip_bit
+from orderwire_lab.sim.replication.moments import (
     COUNT_MAX,
     KINDS,
     PATIENCE_NS,

@@ -2,11 +2,11 @@
 
 from broker_harness.replication_crude import CrudeReplica
 
+from orderwire.base import Instant
 from orderwire.broker.replication.effects import Effects
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import Instant
-from orderwire.research.sim.replication.clients import ProducerSettings
-from orderwire.research.sim.replication.search import SEARCH_SETTINGS, SearchScope, StateSearch
+from orderwire_lab.sim.replication.clients import ProducerSettings
+from orderwire_lab.sim.replication.search import SEARCH_SETTINGS, SearchScope, StateSearch
 
 ONE = (ProducerSettings(batches=(1,)),)
 

@@ -3,6 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from orderwire.base import NS_PER_MS, NS_PER_S
+from orderwire.base.errors import LocalProtocolError
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.settings import (
     Coordination,
@@ -11,10 +13,8 @@ from orderwire.broker.replication.settings import (
     ReplicationSettings,
 )
 from orderwire.broker.wire.records import KafkaRecord, build_batch
-from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.kernel.errors import LocalProtocolError
-from orderwire.research.sim.replication.costs import Costs, DiskMeter, batches_in
-from orderwire.research.sim.replication.timed import TimedPlan, run_timed
+from orderwire_lab.sim.replication.costs import Costs, DiskMeter, batches_in
+from orderwire_lab.sim.replication.timed import TimedPlan, run_timed
 
 PATIENT = ReplicationSettings(
     flush=Flush.MESSAGE,

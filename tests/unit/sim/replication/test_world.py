@@ -3,16 +3,16 @@
 import pytest
 from broker_harness.replication_crude import CrudeReplica
 
+from orderwire.audit.replicated.invariants import by_invariant
+from orderwire.base import Instant
 from orderwire.broker.replication.effects import Effects
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import Instant
-from orderwire.research.sim.replication.clients import ProducerSettings, WorldSettings
-from orderwire.research.sim.replication.run import (
+from orderwire_lab.sim.replication.clients import ProducerSettings, WorldSettings
+from orderwire_lab.sim.replication.run import (
     ReplicationFaults,
     ReplicationRunSettings,
     run_replication,
 )
-from orderwire.verify.replicated.invariants import by_invariant
 
 CLIENTS = (
     ProducerSettings(batches=(1, 2) * 5, in_flight_max=3),

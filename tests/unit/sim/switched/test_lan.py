@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 import simpy
 
-from orderwire.kernel import ms, stream, us
-from orderwire.research.sim.engine.world import COMMAND, World
-from orderwire.research.sim.switched.lan import Lan, LanSettings
+from orderwire.base import ms, stream, us
+from orderwire_lab.sim.engine.world import COMMAND, World
+from orderwire_lab.sim.switched.lan import Lan, LanSettings
 
 HOP_NS = us(6)
 WIRE_NS = 196 * 80

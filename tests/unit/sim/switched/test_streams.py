@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from orderwire.kernel import ms, stream, us
-from orderwire.research.sim.engine.world import COMMAND, World
-from orderwire.research.sim.switched.lan import Lan, LanSettings
-from orderwire.research.sim.switched.streams import MSS_BYTES
+from orderwire.base import ms, stream, us
+from orderwire_lab.sim.engine.world import COMMAND, World
+from orderwire_lab.sim.switched.lan import Lan, LanSettings
+from orderwire_lab.sim.switched.streams import MSS_BYTES
 
 MODELS = ("fluid", "segments")
 S = ms(1_000)

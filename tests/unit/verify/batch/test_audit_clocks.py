@@ -7,13 +7,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from protocol_harness.random_runs import RandomRun
 
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.verdict import Verdict
 from orderwire.trace.events import Event, EventKind
 from orderwire.trace.schema import table_from_events
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.oracles.causal import vector_clock
-from orderwire.verify.oracles.history import rebuild
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.oracles.causal import vector_clock
+from orderwire_lab.oracles.history import rebuild
 
 OPTIONS = AuditOptions(clocks=True)
 

@@ -6,20 +6,20 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from orderwire.research.generators.synthetic import (
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.source import ParquetSource, TableSource
+from orderwire.audit.kernels.slices import RunExtent, Slice, plan_slices
+from orderwire.audit.kernels.survey import SURVEYED, survey
+from orderwire.audit.report import promised
+from orderwire.audit.verdict import Verdict
+from orderwire.trace.errors import TraceError, TraceVersionError
+from orderwire.trace.events import Event, EventKind, RunSettings
+from orderwire.trace.schema import arrow_schema, table_from_events
+from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
     SyntheticSettings,
     synthetic_table,
 )
-from orderwire.trace.errors import TraceError, TraceVersionError
-from orderwire.trace.events import Event, EventKind, RunSettings
-from orderwire.trace.schema import arrow_schema, table_from_events
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.source import ParquetSource, TableSource
-from orderwire.verify.kernels.slices import RunExtent, Slice, plan_slices
-from orderwire.verify.kernels.survey import SURVEYED, survey
-from orderwire.verify.report import promised
-from orderwire.verify.verdict import Verdict
 
 SETTINGS = SyntheticSettings(
     events=4_000, members=6, fan_out=3, faults=SyntheticFaults(delayed=0.02)

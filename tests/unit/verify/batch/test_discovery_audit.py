@@ -10,23 +10,23 @@ import pytest
 from discovery_pairs import discovery_pairs
 from protocol_harness.random_domains import SECONDS, S, trio
 
-from orderwire.research.generators.discovery_synthetic import (
-    DomainFaults,
-    SyntheticDomain,
-    synthetic_domain,
-)
-from orderwire.research.generators.synthetic import SyntheticSettings, synthetic_table
+from orderwire.audit.batch.audit import AuditOptions, audit
+from orderwire.audit.batch.discovery_audit import open_domain
+from orderwire.audit.batch.source import ParquetSource, TableSource, settings_of
+from orderwire.audit.kernels.survey import SURVEYED, survey
+from orderwire.audit.report import AuditReport, RunReport
+from orderwire.audit.verdict import Verdict
 from orderwire.trace.discovery_events import DiscoveryTimeline
 from orderwire.trace.events import Event, EventKind, RunSettings
 from orderwire.trace.reader import write_trace
 from orderwire.trace.schema import events_from_table, table_from_events
-from orderwire.verify.batch.audit import AuditOptions, audit
-from orderwire.verify.batch.discovery_audit import open_domain
-from orderwire.verify.batch.source import ParquetSource, TableSource, settings_of
-from orderwire.verify.kernels.survey import SURVEYED, survey
-from orderwire.verify.oracles.discovery import DiscoveryOracle
-from orderwire.verify.report import AuditReport, RunReport
-from orderwire.verify.verdict import Verdict
+from orderwire_lab.generators.discovery_synthetic import (
+    DomainFaults,
+    SyntheticDomain,
+    synthetic_domain,
+)
+from orderwire_lab.generators.synthetic import SyntheticSettings, synthetic_table
+from orderwire_lab.oracles.discovery import DiscoveryOracle
 
 SMALL = SyntheticDomain(participants=7, crash_ratio=0.3, leave_ratio=0.3, heartbeats=1, seed=2)
 

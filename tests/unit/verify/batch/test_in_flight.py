@@ -2,10 +2,10 @@
 
 import pytest
 
-from orderwire.kernel import ms
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.base import ms
 from orderwire.trace import MemorySink, RunSettings, Tracer
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
 
 
 @pytest.mark.parametrize(

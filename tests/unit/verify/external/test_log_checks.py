@@ -7,12 +7,12 @@ import numpy as np
 import pyarrow.compute as pc
 import pytest
 
-from orderwire.verify.external import audit, causal
-from orderwire.verify.external.audit import audit_events, named_violations
-from orderwire.verify.external.log import EventLog
-from orderwire.verify.kernels.matching import match
-from orderwire.verify.kernels.order import causal_order, replay
-from orderwire.verify.kernels.replay import steps_of
+from orderwire.audit.external import audit, causal
+from orderwire.audit.external.audit import audit_events, named_violations
+from orderwire.audit.external.log import EventLog
+from orderwire.audit.kernels.matching import match
+from orderwire.audit.kernels.order import causal_order, replay
+from orderwire.audit.kernels.replay import steps_of
 
 
 def log_of(tmp_path, rows, header="process,event,message"):

@@ -2,10 +2,10 @@
 
 import pytest
 
-from orderwire.research.generators.group_synthetic import GroupTraceSettings, synthetic_group
-from orderwire.verify.batch.audit import audit
-from orderwire.verify.batch.source import TableSource
-from orderwire.verify.verdict import Verdict
+from orderwire.audit.batch.audit import audit
+from orderwire.audit.batch.source import TableSource
+from orderwire.audit.verdict import Verdict
+from orderwire_lab.generators.group_synthetic import GroupTraceSettings, synthetic_group
 
 
 def test_a_synthetic_group_is_valid() -> None:

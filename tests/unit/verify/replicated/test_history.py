@@ -7,12 +7,9 @@ import pyarrow.parquet as pq
 import pytest
 from broker_harness.replication_histories import broken, history
 
-from orderwire.trace import replication_rows
-from orderwire.trace.errors import TraceError, TraceVersionError
-from orderwire.trace.replication_schema import HISTORY_KEY, history_schema
-from orderwire.verify.replicated import history as written
-from orderwire.verify.replicated.audit import TITLES, audit_table, judge_partition
-from orderwire.verify.replicated.invariants import (
+from orderwire.audit.replicated import history as written
+from orderwire.audit.replicated.audit import TITLES, audit_table, judge_partition
+from orderwire.audit.replicated.invariants import (
     Acknowledged,
     ElectionEvent,
     Held,
@@ -24,7 +21,10 @@ from orderwire.verify.replicated.invariants import (
     by_invariant,
     judge,
 )
-from orderwire.verify.verdict import Verdict
+from orderwire.audit.verdict import Verdict
+from orderwire.trace import replication_rows
+from orderwire.trace.errors import TraceError, TraceVersionError
+from orderwire.trace.replication_schema import HISTORY_KEY, history_schema
 
 KEY = ("r", "t", 0)
 

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from orderwire.verify.replicated.invariants import (
+from orderwire.audit.replicated.invariants import (
     Acknowledged,
     Batch,
     CommitEvent,

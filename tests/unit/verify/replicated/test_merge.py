@@ -8,10 +8,9 @@ import pyarrow.parquet as pq
 import pytest
 from broker_harness.replication_histories import history
 
-from orderwire.trace.replication_schema import HISTORY_KEY, history_schema
-from orderwire.verify.replicated.audit import HistoryReport, audit_table
-from orderwire.verify.replicated.history import noted_batches, read_history_file, table_of
-from orderwire.verify.replicated.invariants import (
+from orderwire.audit.replicated.audit import HistoryReport, audit_table
+from orderwire.audit.replicated.history import noted_batches, read_history_file, table_of
+from orderwire.audit.replicated.invariants import (
     Acknowledged,
     Batch,
     CommitEvent,
@@ -24,7 +23,8 @@ from orderwire.verify.replicated.invariants import (
     RepublishEvent,
     Requested,
 )
-from orderwire.verify.verdict import Verdict
+from orderwire.audit.verdict import Verdict
+from orderwire.trace.replication_schema import HISTORY_KEY, history_schema
 
 KEY = ("r", "t", 0)
 BY_BROKERS = (CommitEvent, ElectionEvent, RepublishEvent, LogStart)

@@ -5,20 +5,20 @@ from pathlib import Path
 import pytest
 from broker_harness.visibility_histories import BROKEN, history, records
 
-from orderwire.broker.wire.compression import Compression
-from orderwire.broker.wire.records import KafkaRecord, build_batch
-from orderwire.trace.kafka_batches import records_of
-from orderwire.verify.replicated.audit import audit_table
-from orderwire.verify.replicated.history import histories_from, read_history_file, table_of
-from orderwire.verify.replicated.invariants import Missing
-from orderwire.verify.replicated.visibility import (
+from orderwire.audit.replicated.audit import audit_table
+from orderwire.audit.replicated.history import histories_from, read_history_file, table_of
+from orderwire.audit.replicated.invariants import Missing
+from orderwire.audit.replicated.visibility import (
     ALL_PARTITIONS,
     TITLES,
     Produced,
     Read,
     Visibility,
 )
-from orderwire.verify.verdict import Verdict
+from orderwire.audit.verdict import Verdict
+from orderwire.broker.wire.compression import Compression
+from orderwire.broker.wire.records import KafkaRecord, build_batch
+from orderwire.trace.kafka_batches import records_of
 
 KEY = ("r", "t", ALL_PARTITIONS)
 

@@ -4,6 +4,7 @@ The log has no gaps, so a batch that would leave one waits in the journal for a 
 removed from one file only once it is equally durable in another. [S004:4.1, 9.5]
 """
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import (
     LogDamaged,
@@ -23,7 +24,6 @@ from orderwire.broker.replication.durable_state import DurableState, batch_bound
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.wire.batch import CONTROL, BatchHeader, place, read_header, walk
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import NS_PER_MS, Instant
 
 _CHECKPOINT_BYTES = 16 << 20
 _CHECKPOINT_NS = 5_000 * NS_PER_MS

@@ -1,6 +1,8 @@
 """The leader of an active-active partition: assign offsets, forward batches and respond. Its state
 is in memory only; a successor rebuilds it from the ISR. [S004:R1, R6, R7, G16]"""
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.caches import remember
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Admitted, LogAppended, Refused
 from orderwire.broker.log.admission import admit
@@ -35,8 +37,6 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import BATCH_HEADER, PLACE, BatchHeader, read_header
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.caches import remember
 
 _SESSIONS_MAX = 100_000
 _ROUND_FACTOR = 4

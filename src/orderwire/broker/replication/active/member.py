@@ -3,6 +3,8 @@ a member too, and sends itself the same messages. [S004:R2, R3, R4, R5, R10]"""
 
 from collections import deque
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import ProducerBatch, StorageError
 from orderwire.broker.replication.active.assigned import AssignedProducers, sequenced
@@ -33,8 +35,6 @@ from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import BatchHeader, read_header, walk
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.errors import RemoteProtocolError
 
 
 class _Source:

@@ -1,6 +1,7 @@
 """Catch-up of a replica outside the ISR: fetch the committed log, keep the batches that match,
 orphan the rest, and ask to join. [S004:R8, G13]"""
 
+from orderwire.base import Instant
 from orderwire.broker.log import LogDamaged
 from orderwire.broker.log.empty import clip_filler, is_compacted, is_filler, is_placeholder
 from orderwire.broker.replication.active.files import ReplicaFiles
@@ -17,7 +18,6 @@ from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import CONTROL, BatchHeader, read_header, walk
-from orderwire.kernel import Instant
 
 
 class IsrRejoining:

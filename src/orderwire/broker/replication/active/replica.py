@@ -7,6 +7,8 @@ every member and commits it. This module fences epochs and dispatches to `member
 
 from typing import Any, cast
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.log import LogConfig, PartitionLog, Refused, Storage, StorageError
 from orderwire.broker.replication.active.files import FilesSync, ReplicaFiles
 from orderwire.broker.replication.active.leader import ActiveLeader
@@ -49,8 +51,6 @@ from orderwire.broker.replication.settings import Coordination, ReplicationSetti
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.errors import RemoteProtocolError
 
 _WANTED_GAP_NS = 10 * NS_PER_MS
 """Least interval at which a member forwards its consumers' requests for a round."""

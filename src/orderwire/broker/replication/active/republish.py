@@ -7,6 +7,7 @@ replica that holds the same orphan, also after a crash, that it has been republi
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.replication.active.batch_store import BatchPlace
 from orderwire.broker.replication.active.files import Identity
 from orderwire.broker.replication.active.member import ActiveMember
@@ -25,7 +26,6 @@ from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import OrphanPolicy, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import BATCH_HEADER, BatchHeader, place
-from orderwire.kernel import NS_PER_MS, Instant
 
 _RETRY_NS = 50 * NS_PER_MS
 OFFERED_MAX = 1_000

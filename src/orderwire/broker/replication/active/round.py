@@ -2,11 +2,11 @@
 
 import msgspec
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.replication.active.messages import Held, Pull
 from orderwire.broker.replication.active.spans import Span, common, missing, union, without
 from orderwire.broker.replication.settings import Coordination, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, Instant
 
 _REPEAT_NS = 100 * NS_PER_MS
 _REPEATS = 4

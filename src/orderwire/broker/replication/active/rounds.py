@@ -1,6 +1,7 @@
 """The leader's round coordinator: open and commit rounds, and shrink and expand the ISR.
 [S004:R3, R4, R5, R6, R7, R8, R9, G1, G2, G3, G6, G19]"""
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.active.leader import ActiveLeader
 from orderwire.broker.replication.active.messages import (
@@ -34,7 +35,6 @@ from orderwire.broker.replication.effects import (
 )
 from orderwire.broker.replication.settings import Coordination, HolePolicy
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, Instant
 
 _READER_NS = 60_000 * NS_PER_MS
 """A member counts as serving consumers for this long after a fetch waited there."""

@@ -5,10 +5,10 @@ from struct import Struct
 
 import msgspec
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.wire.batch import CONTROL, BatchHeader, read_header
 from orderwire.broker.wire.records import KafkaRecord, build_batch, records_of_batch
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel.errors import RemoteProtocolError
 
 _KEY = Struct(">hh").pack(0, 0x4F57)
 """The control record's version and type, "OW". Clients know only types 0 and 1."""

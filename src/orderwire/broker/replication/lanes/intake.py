@@ -1,5 +1,6 @@
 """Accept produce requests into the local lane, or forward them to a peer's. [6.2]"""
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Admitted, LogAppended, Refused
 from orderwire.broker.log.admission import admit
@@ -18,7 +19,6 @@ from orderwire.broker.replication.lanes.waiting import WaitingRequest
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import NS_PER_MS, Instant
 
 _NO_PRODUCERS = ProducerTable()
 """An empty table: sequence numbers are checked when the leader makes a cut."""

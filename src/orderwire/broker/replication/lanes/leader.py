@@ -11,6 +11,7 @@ from the leader's log. [S004:4.3]
 
 from enum import Enum
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.effects import (
     Committed,
@@ -37,7 +38,6 @@ from orderwire.broker.replication.lanes.messages import (
 from orderwire.broker.replication.lanes.order import PlacedSlice, SequenceJudge
 from orderwire.broker.replication.lanes.ports import LaneReplica
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, Instant
 
 _JOIN_LAG_ROUNDS = 8
 """Rounds wait for a learner that is at most this far behind, so that it catches up under load."""

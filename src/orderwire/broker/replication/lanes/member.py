@@ -1,5 +1,7 @@
 """Every replica's part in the protocol with lanes: apply cuts, send Done, and copy logs."""
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.time import earliest
 from orderwire.broker.log import Refused
 from orderwire.broker.replication.effects import Effects, Fsync, ReportEvent, Tell, Truncated
 from orderwire.broker.replication.lanes.messages import (
@@ -21,8 +23,6 @@ from orderwire.broker.replication.lanes.ports import LaneReplica
 from orderwire.broker.replication.lanes.sender import PUSH_BYTES
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import walk
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.time import earliest
 
 _MISSING_DIVISOR = 8
 """A slice is fetched from the leader if its owner is unreachable for this part of the timeout."""

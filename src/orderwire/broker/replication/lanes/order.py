@@ -7,13 +7,13 @@ member therefore writes the same bytes, whatever its own producer state or clock
 from collections.abc import Callable, Iterable
 from struct import Struct
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.log import LogAppended, ProducerBatch
 from orderwire.broker.log.producers import ProducerTable
 from orderwire.broker.replication.gaps import retriable
 from orderwire.broker.replication.lanes.messages import LARGE_BYTES, Batches, LaneSlice
 from orderwire.broker.wire.batch import HEADER_BYTES, LENGTH_OVERHEAD, PLACE
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel.errors import RemoteProtocolError
 
 Parts = Iterable[tuple[int, Batches]]
 """(position, bytes) pairs, each of whole batches."""

@@ -2,6 +2,7 @@
 
 from typing import Protocol
 
+from orderwire.base import Instant
 from orderwire.broker.log import PartitionLog
 from orderwire.broker.replication.effects import Effects
 from orderwire.broker.replication.lanes.messages import (
@@ -17,7 +18,6 @@ from orderwire.broker.replication.lanes.waiting import WaitingRequests
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.kernel import Instant
 
 
 class LeaderRole(Protocol):

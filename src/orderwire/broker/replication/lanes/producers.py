@@ -8,9 +8,9 @@ the lane. This keeps the batches in order. If a failure still spreads them over 
 
 import msgspec
 
+from orderwire.base.caches import remember
 from orderwire.broker.log import Admitted
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel.caches import remember
 
 
 class LaneRequest(msgspec.Struct, gc=False):

@@ -15,6 +15,9 @@ can safely be ordered again from a retry. No successful response has the offset 
 from collections.abc import Callable
 from typing import Any
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.errors import RemoteProtocolError
+from orderwire.base.time import earliest
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import PartitionLog, Storage, StorageError
 from orderwire.broker.replication.durable_state import batch_boundary
@@ -60,9 +63,6 @@ from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.errors import RemoteProtocolError
-from orderwire.kernel.time import earliest
 
 
 class ActiveActiveLanes:

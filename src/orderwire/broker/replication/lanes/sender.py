@@ -8,13 +8,13 @@ A lane that carries most of the traffic would saturate its owner's link with one
 it is relayed from member to member instead.
 """
 
+from orderwire.base import Instant
 from orderwire.broker.log import BesideDamaged
 from orderwire.broker.replication.effects import Effects, Tell
 from orderwire.broker.replication.lanes.lane import whole_batches
 from orderwire.broker.replication.lanes.messages import Batches, LaneData, LaneRelay, LaneSlice
 from orderwire.broker.replication.lanes.ports import LaneReplica
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import Instant
 
 PUSH_BYTES = 64 << 10
 """More unordered bytes than this are a backlog."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.log import (
     LogAppended,
     LogDamaged,
@@ -19,7 +20,6 @@ from orderwire.broker.replication.lanes.messages import Batches, CutRecord, Lane
 from orderwire.broker.replication.lanes.order import PlacedSlice
 from orderwire.broker.replication.view import BrokerId
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel.errors import RemoteProtocolError
 
 STAYS_PASSED = 1 << 14
 """Stays to skip so as to pass every position of a peer's lane. This assumes that no peer has begun

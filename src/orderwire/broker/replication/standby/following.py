@@ -1,5 +1,7 @@
 """The follower's side of active-standby, and the local log state of either role. [S004:4.8]"""
 
+from orderwire.base import NS_PER_MS, NS_PER_S, Instant
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import PartitionLog, Refused
 from orderwire.broker.replication.durable_state import DurableState, batch_boundary
@@ -20,8 +22,6 @@ from orderwire.broker.replication.standby.messages import (
     ToFollower,
 )
 from orderwire.broker.replication.view import BrokerId
-from orderwire.kernel import NS_PER_MS, NS_PER_S, Instant
-from orderwire.kernel.errors import RemoteProtocolError
 
 _CHECKPOINT_NS = 5 * NS_PER_S
 """Least interval between checkpoints of the high watermark, from which a restart serves reads."""

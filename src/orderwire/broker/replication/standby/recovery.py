@@ -5,13 +5,13 @@ member has a newer log, the leader resigns in its favour. Otherwise it records a
 ZooKeeper before a follower truncates.
 """
 
+from orderwire.base import Instant
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.effects import Effects, Tell
 from orderwire.broker.replication.leadership import Leadership
 from orderwire.broker.replication.standby.following import LocalLog
 from orderwire.broker.replication.standby.messages import Contend, LogPosition
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.kernel import Instant
 
 _TIMEOUT_FACTOR = 4
 """With `flush=none`, a member is removed after this many round timeouts without a response."""

@@ -7,6 +7,9 @@ they are in the page cache with `flush=none`, and otherwise after fsync.
 
 from typing import Any, cast
 
+from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.errors import RemoteProtocolError
+from orderwire.base.time import earliest
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import (
     LogConfig,
@@ -53,9 +56,6 @@ from orderwire.broker.replication.standby.waiting import PendingProduces
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
-from orderwire.kernel import NS_PER_MS, Instant
-from orderwire.kernel.errors import RemoteProtocolError
-from orderwire.kernel.time import earliest
 
 
 class ActiveStandby:

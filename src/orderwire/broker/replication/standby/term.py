@@ -10,6 +10,7 @@ therefore wait for the previous message's acknowledgement, unless the follower r
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.log import PartitionLog, Refused
 from orderwire.broker.log.epochs import EpochHistory
 from orderwire.broker.replication.effects import Effects, Tell
@@ -23,7 +24,6 @@ from orderwire.broker.replication.standby.messages import (
 )
 from orderwire.broker.replication.view import BrokerId, Loss
 from orderwire.broker.wire.batch import walk
-from orderwire.kernel import NS_PER_MS, Instant
 
 FLIGHTS_MAX = 4
 COPY_BYTES = 1 << 20

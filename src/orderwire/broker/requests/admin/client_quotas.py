@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from orderwire.base import Instant
 from orderwire.broker.metadata.dynamic_config import Document, Quota
 from orderwire.broker.metadata.topic_config import INT64_MAX, Refusal
 from orderwire.broker.quotas import CLIENT_ID, QUOTA_KEYS, REQUEST, USER
@@ -16,7 +17,6 @@ from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import alter_client_quotas as alter
 from orderwire.kafka.generated import describe_client_quotas as describe
-from orderwire.kernel import Instant
 
 _EXACT, _DEFAULT, _ANY = range(3)
 """How a filter matches an entity's name."""

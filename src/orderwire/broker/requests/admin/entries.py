@@ -4,13 +4,13 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from orderwire.base import NS_PER_MS
 from orderwire.broker.metadata.dynamic_config import ALL_BROKERS, BROKER_KEYS
 from orderwire.broker.metadata.topic_config import TOPIC_KEYS, ConfigKey, ConfigSource, ConfigType
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.retention_clock import SINCE_RESTORE_KEY
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.state import BrokerState
-from orderwire.kernel import NS_PER_MS
 
 _Synonym = tuple[str, str, ConfigSource]
 _TOPIC_KEY_OF = {key.synonym: name for name, key in TOPIC_KEYS.items()}

@@ -1,5 +1,6 @@
 """DescribeLogDirs and AlterReplicaLogDirs, for a broker with one data directory."""
 
+from orderwire.base import Instant
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.permission import Operation, may_cluster
 from orderwire.broker.state import BrokerState
@@ -15,7 +16,6 @@ from orderwire.kafka.generated.describe_log_dirs import (
     DescribeLogDirsResult,
     DescribeLogDirsTopic,
 )
-from orderwire.kernel import Instant
 
 
 def _usage(broker: BrokerState) -> tuple[str, int, int]:

@@ -1,5 +1,6 @@
 """DescribeTopicPartitions: the topics of a Metadata response, in pages."""
 
+from orderwire.base import Instant
 from orderwire.broker.metadata.topics import name_error
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.cluster import description
@@ -21,7 +22,6 @@ from orderwire.kafka.generated.describe_topic_partitions import (
 from orderwire.kafka.generated.describe_topic_partitions import (
     DescribeTopicPartitionsResponseTopic as TopicResult,
 )
-from orderwire.kernel import Instant
 
 PAGE_PARTITIONS_MAX = 2_000
 

@@ -11,11 +11,11 @@ from math import isinf
 
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.kernel.names import overlap
-from orderwire.persistence.status.gaps import Gap
+from orderwire.base import NS_PER_MS
+from orderwire.base.names import overlap
 from orderwire.pipeline.account.evidence import Backfill, BridgedBackfill, Evidence
 from orderwire.pipeline.account.topics import IngestedSamples
+from orderwire.records.status.gaps import Gap
 
 
 def with_backfills(

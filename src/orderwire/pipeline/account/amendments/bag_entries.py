@@ -6,7 +6,7 @@ from functools import cache
 
 import msgspec
 
-from orderwire.kernel import NS_PER_S
+from orderwire.base import NS_PER_S
 from orderwire.pipeline.account.amendments.entries import Entries
 from orderwire.pipeline.account.evidence import Backfill, BridgedBackfill
 from orderwire.pipeline.storage.lake import Lake

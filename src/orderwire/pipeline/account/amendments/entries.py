@@ -9,10 +9,10 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
+from orderwire.base.tabular.locations import put
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.tabular.locations import put
 
 VERSION = 1
 T = TypeVar("T")

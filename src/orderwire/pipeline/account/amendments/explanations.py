@@ -7,10 +7,10 @@ from math import inf
 
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.status.gaps import Explanation
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.account.amendments.entries import Entries
 from orderwire.pipeline.account.report import GapReport
+from orderwire.records.status.gaps import Explanation
 
 EXPLANATIONS = Entries("_explanations", Explanation)
 _ROUNDING_NS = NS_PER_MS

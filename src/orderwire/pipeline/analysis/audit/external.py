@@ -1,6 +1,6 @@
 """The audit of another system's log on Spark.
 
-A large log gets the split audit of `verify.split`. Otherwise tasks decode the files in parallel,
+A large log gets the split audit of `audit.split`. Otherwise tasks decode the files in parallel,
 and one task runs the checks. The driver receives only the results.
 """
 
@@ -19,16 +19,16 @@ import pyarrow.parquet as pq
 from pyspark import StorageLevel
 from pyspark.sql import SparkSession
 
+from orderwire.audit.external.audit import ExternalReport, audit_events, named_violations
+from orderwire.audit.external.evidence import audit_with_evidence
+from orderwire.audit.external.log import EventLog, LogFormat
+from orderwire.audit.external.reader import EventFile, FilePart, pieces_of, read_part
+from orderwire.audit.split.log import audit_split_log, sorted_violations
+from orderwire.audit.split.log_rows import FilePiece, position_rows
+from orderwire.audit.split.tasks import VIOLATIONS_TABLE, UnsplittableError
+from orderwire.base.tabular.locations import open_input
 from orderwire.pipeline.analysis.audit.spread import AuditEngine, SparkSpread
 from orderwire.pipeline.spark.shipping import prepare_executors
-from orderwire.tabular.locations import open_input
-from orderwire.verify.external.audit import ExternalReport, audit_events, named_violations
-from orderwire.verify.external.evidence import audit_with_evidence
-from orderwire.verify.external.log import EventLog, LogFormat
-from orderwire.verify.external.reader import EventFile, FilePart, pieces_of, read_part
-from orderwire.verify.split.log import audit_split_log, sorted_violations
-from orderwire.verify.split.log_rows import FilePiece, position_rows
-from orderwire.verify.split.tasks import VIOLATIONS_TABLE, UnsplittableError
 
 PIECE_ROWS = 250_000
 """Rows per piece of a Parquet file, per shuffled block, and per block that the driver holds."""

@@ -17,7 +17,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from orderwire.kernel import NS_PER_S
+from orderwire.audit.batch.audit import AuditOptions
+from orderwire.audit.kernels.violations import merge
+from orderwire.audit.report import AuditReport, RunReport, combine, example_rows, worst
+from orderwire.audit.streaming.audit import LiveRun
+from orderwire.audit.verdict import Verdict
+from orderwire.base import NS_PER_S
 from orderwire.pipeline.analysis.audit.live import AuditProgress, LiveAudit, save_run
 from orderwire.pipeline.analysis.audit.trace_cursor import (
     FORMAT_VERSION,
@@ -31,11 +36,6 @@ from orderwire.pipeline.log.client import TopicClient
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.storage.lake_files import exclusive
 from orderwire.trace.events import NO_ORDER
-from orderwire.verify.batch.audit import AuditOptions
-from orderwire.verify.kernels.violations import merge
-from orderwire.verify.report import AuditReport, RunReport, combine, example_rows, worst
-from orderwire.verify.streaming.audit import LiveRun
-from orderwire.verify.verdict import Verdict
 
 _LOG = logging.getLogger(__name__)
 

@@ -21,6 +21,20 @@ from pyspark import StorageLevel
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from orderwire.audit.batch.audit import AuditOptions, plan_run
+from orderwire.audit.batch.discovery_audit import domain_of, times_in
+from orderwire.audit.batch.source import (
+    ParquetSource,
+    RowGroup,
+    TraceSource,
+    open_source,
+    settings_of,
+)
+from orderwire.audit.batch.total_audit import has_total_order
+from orderwire.audit.kernels.lives import lives_of
+from orderwire.audit.kernels.slices import EVENTS_TARGET
+from orderwire.audit.kernels.survey import Survey, join_surveys
+from orderwire.base.tabular.locations import locate, open_input
 from orderwire.pipeline.analysis.audit.rounds import (
     PAIRS_DDL,
     VIOLATIONS_DDL,
@@ -56,23 +70,9 @@ from orderwire.pipeline.ingestion.traces import decoded_events
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.tabular.locations import locate, open_input
 from orderwire.trace.errors import TraceError
 from orderwire.trace.reader import trace_files
 from orderwire.trace.schema import SINCE
-from orderwire.verify.batch.audit import AuditOptions, plan_run
-from orderwire.verify.batch.discovery_audit import domain_of, times_in
-from orderwire.verify.batch.source import (
-    ParquetSource,
-    RowGroup,
-    TraceSource,
-    open_source,
-    settings_of,
-)
-from orderwire.verify.batch.total_audit import has_total_order
-from orderwire.verify.kernels.lives import lives_of
-from orderwire.verify.kernels.slices import EVENTS_TARGET
-from orderwire.verify.kernels.survey import Survey, join_surveys
 
 __all__ = ["SparkAudit", "audit_files", "audit_frame", "audit_source"]
 

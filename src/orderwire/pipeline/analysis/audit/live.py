@@ -24,19 +24,19 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.streaming.query import StreamingQuery
 
-from orderwire.kernel import NS_PER_S
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.audit.batch.audit import AuditOptions
+from orderwire.audit.kernels.violations import merge
+from orderwire.audit.report import AuditReport, combine
+from orderwire.audit.streaming.audit import LiveRun
+from orderwire.base import NS_PER_S
+from orderwire.base.parsing import UNREADABLE
+from orderwire.base.tabular.locations import Location, locate, open_input, put, remove_folder
 from orderwire.pipeline.analysis.audit.tasks import pack, unpack
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.hadoop import hadoop_path
-from orderwire.tabular.locations import Location, locate, open_input, put, remove_folder
 from orderwire.trace.reader import read_record
-from orderwire.verify.batch.audit import AuditOptions
-from orderwire.verify.kernels.violations import merge
-from orderwire.verify.report import AuditReport, combine
-from orderwire.verify.streaming.audit import LiveRun
 
 _POLL_SECONDS = 0.2
 _STEP_DDL = (

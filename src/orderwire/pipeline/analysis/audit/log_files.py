@@ -8,12 +8,12 @@ from urllib.parse import unquote
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from orderwire.audit.external.reader import TEXT_SUFFIXES, EventFile
+from orderwire.base.tabular.locations import Location, files_under, locate, open_input
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.tabular.locations import Location, files_under, locate, open_input
 from orderwire.trace.errors import TraceError
 from orderwire.trace.schema import SINCE, arrow_schema
-from orderwire.verify.external.reader import TEXT_SUFFIXES, EventFile
 
 _DELTA_LOG = "_delta_log"
 _COMPRESSION = re.compile(r"(\.\d+)?(\.(gz|bz2|zst))?$")

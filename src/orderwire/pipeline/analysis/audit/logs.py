@@ -10,16 +10,16 @@ from zlib import crc32
 
 import pyarrow as pa
 
-from orderwire.persistence.records import PARTITION
+from orderwire.audit.logs.checks import LogChecks, Output, Row
+from orderwire.audit.logs.report import FindingTally, LogFinding, LogReport, log_report
+from orderwire.audit.logs.survey import TracedEvent, TraceSurvey, landmarks
 from orderwire.pipeline.log.arrow import COLUMNS, record_batches
 from orderwire.pipeline.log.client import ReadLimits
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange, limit_size, refuse_unanswered
+from orderwire.records.records import PARTITION
 from orderwire.trace.errors import TraceError
 from orderwire.trace.log_progress import REASON
-from orderwire.verify.logs.checks import LogChecks, Output, Row
-from orderwire.verify.logs.report import FindingTally, LogFinding, LogReport, log_report
-from orderwire.verify.logs.survey import TracedEvent, TraceSurvey, landmarks
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

@@ -12,12 +12,15 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from orderwire.audit.replicated.audit import CountedFindings, HistoryReport, conclude, judge_rows
+from orderwire.audit.replicated.history import history_files, read_history_file
+from orderwire.audit.report import EXAMPLES_MAX
+from orderwire.base.tabular.locations import Location, S3Path
 from orderwire.pipeline.analysis.audit.replication_source import one_run
 from orderwire.pipeline.analysis.named_source import Named, NamedTopic, named_source
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake_files import read_parquet
-from orderwire.tabular.locations import Location, S3Path
 from orderwire.trace.errors import TraceError
 from orderwire.trace.replication_schema import (
     PARTITION_COLUMNS,
@@ -25,9 +28,6 @@ from orderwire.trace.replication_schema import (
     history_schema,
     read_history_record,
 )
-from orderwire.verify.replicated.audit import CountedFindings, HistoryReport, conclude, judge_rows
-from orderwire.verify.replicated.history import history_files, read_history_file
-from orderwire.verify.report import EXAMPLES_MAX
 
 _FINDINGS = pa.schema(
     [

@@ -6,14 +6,14 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.audit.replicated.history import history_files, read_history_file
+from orderwire.base.tabular.locations import S3Path
 from orderwire.pipeline.analysis.named_source import Named, NamedTopic, named_source
 from orderwire.pipeline.log.client import ReadLimits
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import OffsetRange
-from orderwire.tabular.locations import S3Path
 from orderwire.trace.errors import TraceError
 from orderwire.trace.replication_schema import history_schema, is_history, read_history_record
-from orderwire.verify.replicated.history import history_files, read_history_file
 
 
 def is_history_source(source: str | Named) -> bool:

@@ -13,6 +13,28 @@ from msgspec.structs import replace
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from orderwire.audit.batch.audit import AuditOptions, contradictions
+from orderwire.audit.batch.discovery_audit import DiscoveryInput, conclude_discovery
+from orderwire.audit.batch.total_audit import GROUP_PARTS
+from orderwire.audit.kernels.discovery_ids import judge_ids
+from orderwire.audit.kernels.discovery_share import join_shares
+from orderwire.audit.kernels.lives import NO_LIVES, Lives
+from orderwire.audit.kernels.slices import RunExtent, Slice
+from orderwire.audit.kernels.violations import merge
+from orderwire.audit.report import (
+    EXAMPLES_MAX,
+    TOTAL_ORDER_CHECKS,
+    AuditReport,
+    Found,
+    RunReport,
+    combine,
+    conclude,
+    example_rows,
+    examples_of,
+)
+from orderwire.audit.settle import SettledRun, join_parts, settle
+from orderwire.audit.split.run import SplitFindings
+from orderwire.audit.truncation import RELEVANT, allow_for_truncation, truncated_processes
 from orderwire.pipeline.analysis.audit.tasks import (
     DEPARTED_PART,
     EXAMPLES_PART,
@@ -25,28 +47,6 @@ from orderwire.pipeline.analysis.audit.tasks import (
 )
 from orderwire.trace.events import RunSettings
 from orderwire.trace.violation_schema import VIOLATIONS
-from orderwire.verify.batch.audit import AuditOptions, contradictions
-from orderwire.verify.batch.discovery_audit import DiscoveryInput, conclude_discovery
-from orderwire.verify.batch.total_audit import GROUP_PARTS
-from orderwire.verify.kernels.discovery_ids import judge_ids
-from orderwire.verify.kernels.discovery_share import join_shares
-from orderwire.verify.kernels.lives import NO_LIVES, Lives
-from orderwire.verify.kernels.slices import RunExtent, Slice
-from orderwire.verify.kernels.violations import merge
-from orderwire.verify.report import (
-    EXAMPLES_MAX,
-    TOTAL_ORDER_CHECKS,
-    AuditReport,
-    Found,
-    RunReport,
-    combine,
-    conclude,
-    example_rows,
-    examples_of,
-)
-from orderwire.verify.settle import SettledRun, join_parts, settle
-from orderwire.verify.split.run import SplitFindings
-from orderwire.verify.truncation import RELEVANT, allow_for_truncation, truncated_processes
 
 PAIRS_DDL = (
     "run_id string, process int, boot_ns bigint, of int, of_boot_ns bigint, peer_id string, "
@@ -84,7 +84,7 @@ class SparkAudit:
     def pairs(self) -> DataFrame:
         """When each participant first listed each peer in discovery.
 
-        The columns are those of `verify.kernels.discovery_measures.PAIRS`. It is computed on first
+        The columns are those of `audit.kernels.discovery_measures.PAIRS`. It is computed on first
         use, and is valid as long as `violations`.
         """
         return self._pairs()

@@ -8,7 +8,20 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from orderwire.kernel import GROUP_SIZE_MAX
+from orderwire.audit.batch.audit import AuditOptions
+from orderwire.audit.batch.discovery_audit import DiscoveryInput, is_alone
+from orderwire.audit.batch.source import STARTS, settings_of
+from orderwire.audit.batch.total_audit import GROUP_PARTS, has_total_order
+from orderwire.audit.kernels.columns import NEEDED, TIME_MAX, TIME_MIN
+from orderwire.audit.kernels.discovery_columns import DISCOVERY_NEEDED
+from orderwire.audit.kernels.discovery_cuts import TOLD_KINDS, cuts_of
+from orderwire.audit.kernels.discovery_share import ALL_NEEDED, share_kinds
+from orderwire.audit.kernels.lives import lined_up, lives_of
+from orderwire.audit.kernels.slices import LENGTH_WINDOWS_MIN, RunExtent, Slice, events_target
+from orderwire.audit.kernels.survey import JUSTIFIED, OF_DISCOVERY, window_of
+from orderwire.audit.kernels.total_columns import GROUP_NEEDED
+from orderwire.base import GROUP_SIZE_MAX
+from orderwire.base.tabular.arrays import I64, integers
 from orderwire.pipeline.analysis.audit.rounds import (
     PAIRS_DDL,
     VIOLATIONS_DDL,
@@ -26,21 +39,8 @@ from orderwire.pipeline.analysis.audit.tasks import (
     rows_of,
 )
 from orderwire.pipeline.spark import compat
-from orderwire.tabular.arrays import I64, integers
 from orderwire.trace.events import EventKind, RunSettings
 from orderwire.trace.schema import arrow_schema
-from orderwire.verify.batch.audit import AuditOptions
-from orderwire.verify.batch.discovery_audit import DiscoveryInput, is_alone
-from orderwire.verify.batch.source import STARTS, settings_of
-from orderwire.verify.batch.total_audit import GROUP_PARTS, has_total_order
-from orderwire.verify.kernels.columns import NEEDED, TIME_MAX, TIME_MIN
-from orderwire.verify.kernels.discovery_columns import DISCOVERY_NEEDED
-from orderwire.verify.kernels.discovery_cuts import TOLD_KINDS, cuts_of
-from orderwire.verify.kernels.discovery_share import ALL_NEEDED, share_kinds
-from orderwire.verify.kernels.lives import lined_up, lives_of
-from orderwire.verify.kernels.slices import LENGTH_WINDOWS_MIN, RunExtent, Slice, events_target
-from orderwire.verify.kernels.survey import JUSTIFIED, OF_DISCOVERY, window_of
-from orderwire.verify.kernels.total_columns import GROUP_NEEDED
 
 PARTITIONS_MAX = 2_000
 TRUTH = pa.schema([arrow_schema().field(name) for name in DISCOVERY_NEEDED])

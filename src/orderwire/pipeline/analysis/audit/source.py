@@ -1,9 +1,9 @@
 """Opens the trace for `orderwire audit`: a file, a folder, a lake or a topic. Needs no Spark."""
 
+from orderwire.audit.batch.source import ParquetSource, TraceSource, open_source
 from orderwire.pipeline.analysis.audit.topic_trace import read_topic
 from orderwire.pipeline.analysis.named_source import EVENTS, Named, NamedTopic, named_source
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.verify.batch.source import ParquetSource, TraceSource, open_source
 
 
 def find_source(source: str | Named) -> TraceSource:

@@ -1,4 +1,4 @@
-"""Which runs get the split audit of `verify.split`, and how their events reach it.
+"""Which runs get the split audit of `audit.split`, and how their events reach it.
 
 The cheapest way to divide a run is into slices of time that read their rows straight from files.
 That does not work for total order, for a DataFrame, or if the files are far from the order of time.
@@ -18,6 +18,12 @@ import numpy as np
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
+from orderwire.audit.batch.audit import AuditOptions
+from orderwire.audit.batch.source import RowGroup
+from orderwire.audit.kernels.slices import EVENTS_TARGET
+from orderwire.audit.split.run import SPLIT_NEEDED, audit_split
+from orderwire.audit.split.tasks import VIOLATIONS_TABLE, Tables, UnsplittableError
+from orderwire.audit.split.timelines import EVENTS
 from orderwire.pipeline.analysis.audit.rounds import VIOLATIONS_DDL, AuditPlan, SplitResult
 from orderwire.pipeline.analysis.audit.spread import (
     BLOCK_ROWS,
@@ -27,12 +33,6 @@ from orderwire.pipeline.analysis.audit.spread import (
 )
 from orderwire.pipeline.analysis.audit.tasks import Files, opened, rows_of
 from orderwire.trace.schema import arrow_schema
-from orderwire.verify.batch.audit import AuditOptions
-from orderwire.verify.batch.source import RowGroup
-from orderwire.verify.kernels.slices import EVENTS_TARGET
-from orderwire.verify.split.run import SPLIT_NEEDED, audit_split
-from orderwire.verify.split.tasks import VIOLATIONS_TABLE, Tables, UnsplittableError
-from orderwire.verify.split.timelines import EVENTS
 
 SLICES_MIN = 4
 EVENTS_MIN = 20_000

@@ -11,8 +11,8 @@ import pyarrow as pa
 from pyspark import RDD, AccumulatorParam, StorageLevel
 from pyspark.sql import SparkSession
 
+from orderwire.audit.split.tasks import Parcel, SummaryT, Tables, UnsplittableError
 from orderwire.pipeline.spark.workers import run_partition
-from orderwire.verify.split.tasks import Parcel, SummaryT, Tables, UnsplittableError
 
 BLOCK_ROWS = 250_000
 """Most rows of one element of an RDD."""

@@ -14,20 +14,20 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from orderwire.audit.batch.audit import AuditOptions, audit, extra_checks
+from orderwire.audit.batch.discovery_audit import read_share
+from orderwire.audit.batch.source import ParquetSource, RowGroup, TraceSource
+from orderwire.audit.batch.total_audit import audit_part, read_part
+from orderwire.audit.kernels.columns import NEEDED
+from orderwire.audit.kernels.discovery_columns import DISCOVERY_NEEDED
+from orderwire.audit.kernels.discovery_cuts import TOLD_KINDS
+from orderwire.audit.kernels.discovery_facts import Facts
+from orderwire.audit.kernels.discovery_share import ProcessShare, audit_share, pairs_of_share
+from orderwire.audit.kernels.lives import NO_LIVES, Lives, lined_up
+from orderwire.audit.kernels.slices import Slice, audit_slice
+from orderwire.audit.kernels.survey import SURVEYED, Survey, survey
+from orderwire.audit.report import AuditReport, examples_of
 from orderwire.trace.events import RunSettings
-from orderwire.verify.batch.audit import AuditOptions, audit, extra_checks
-from orderwire.verify.batch.discovery_audit import read_share
-from orderwire.verify.batch.source import ParquetSource, RowGroup, TraceSource
-from orderwire.verify.batch.total_audit import audit_part, read_part
-from orderwire.verify.kernels.columns import NEEDED
-from orderwire.verify.kernels.discovery_columns import DISCOVERY_NEEDED
-from orderwire.verify.kernels.discovery_cuts import TOLD_KINDS
-from orderwire.verify.kernels.discovery_facts import Facts
-from orderwire.verify.kernels.discovery_share import ProcessShare, audit_share, pairs_of_share
-from orderwire.verify.kernels.lives import NO_LIVES, Lives, lined_up
-from orderwire.verify.kernels.slices import Slice, audit_slice
-from orderwire.verify.kernels.survey import SURVEYED, Survey, survey
-from orderwire.verify.report import AuditReport, examples_of
 
 FOUND_DDL = "run_id string, low bigint, part string, payload binary"
 FOUND = pa.schema(

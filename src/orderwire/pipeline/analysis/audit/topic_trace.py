@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pyarrow as pa
 
+from orderwire.audit.batch.source import TableSource
 from orderwire.pipeline.errors import PipelineError, UnknownTopicError
 from orderwire.pipeline.log.client import KafkaMessage, ReadLimits
 from orderwire.pipeline.log.kafka_client import KafkaClient
@@ -11,7 +12,6 @@ from orderwire.pipeline.log.offsets import OffsetRange, TopicPartition
 from orderwire.trace.errors import TraceError
 from orderwire.trace.reader import read_record
 from orderwire.trace.schema import arrow_schema
-from orderwire.verify.batch.source import TableSource
 
 
 def read_topic(topic: str, settings: list[tuple[str, str]]) -> TableSource:

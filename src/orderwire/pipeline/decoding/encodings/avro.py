@@ -25,7 +25,7 @@ from orderwire.pipeline.decoding.conversion import plain
 from orderwire.pipeline.decoding.encodings import avro_bulk, columns, cursors
 from orderwire.pipeline.decoding.encodings.columns import Column, Nesting, PayloadReader, ValueRows
 from orderwire.pipeline.decoding.kinds import VALUE, Kind
-from orderwire.schemas import SchemaError
+from orderwire.records.schemas import SchemaError
 
 _RECORDS = ("record", "error")
 _TIMES = {

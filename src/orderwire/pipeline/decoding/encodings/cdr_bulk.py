@@ -22,10 +22,10 @@ from orderwire.pipeline.decoding.encodings.cursors import (
     record,
     require,
 )
-from orderwire.schemas import Schema, cdr
-from orderwire.schemas.cdr_payloads import PADDING_MAX, ROOT
-from orderwire.schemas.definitions import Fields
-from orderwire.schemas.fields import Fit
+from orderwire.records.schemas import Schema, cdr
+from orderwire.records.schemas.cdr_payloads import PADDING_MAX, ROOT
+from orderwire.records.schemas.definitions import Fields
+from orderwire.records.schemas.fields import Fit
 
 BYTES_PER_STEP = 200
 """A step over all cursors costs about as much as rosbags needs for this many bytes."""

@@ -15,11 +15,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
+from orderwire.base.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.kinds import DEPTH_MAX, FIELDS_MAX, SCALARS, Kind
-from orderwire.schemas import Schema, json_text
-from orderwire.schemas.fields import Fit
+from orderwire.records.schemas import Schema, json_text
+from orderwire.records.schemas.fields import Fit
 
 UNNAMED = ""
 """For `Nesting.expands`: a type without a name, which cannot refer to itself."""

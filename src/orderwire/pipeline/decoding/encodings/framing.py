@@ -10,17 +10,17 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel import RemoteProtocolError
-from orderwire.kernel.wire import VARINT_BYTES_MAX, read_varint
-from orderwire.persistence.records import TYPE_TICKET
-from orderwire.persistence.schemas import reference_of
+from orderwire.base import RemoteProtocolError
+from orderwire.base.wire import VARINT_BYTES_MAX, read_varint
 from orderwire.pipeline.decoding.encodings.columns import PayloadReader
 from orderwire.pipeline.decoding.encodings.payloads import TEXT, TYPES_ADVICE, SchemaGroup
 from orderwire.pipeline.decoding.encodings.readers import reader_of
 from orderwire.pipeline.decoding.kinds import EMPTY
 from orderwire.pipeline.errors import SchemaLookupError
-from orderwire.schemas import Schema, SchemaError
-from orderwire.schemas.fields import Fit
+from orderwire.records.records import TYPE_TICKET
+from orderwire.records.schema_topic import reference_of
+from orderwire.records.schemas import Schema, SchemaError
+from orderwire.records.schemas.fields import Fit
 
 SCHEMAS_MAX = 10_000
 """Most distinct ids of a registry in the records of one task."""

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
+from orderwire.base.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import advice, evolution, kinds, unexpected, versions
 from orderwire.pipeline.decoding.conversion import ColumnPath, InexactError, converted, plain
 from orderwire.pipeline.decoding.decoder import PIECES, RecordDecoder, by_row, stored_column
@@ -23,8 +23,8 @@ from orderwire.pipeline.decoding.notes import NoteKind, Remark
 from orderwire.pipeline.decoding.text_values import normalized
 from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.errors import OptionError
-from orderwire.schemas import Schema, SchemaError
-from orderwire.schemas.fields import Fit
+from orderwire.records.schemas import Schema, SchemaError
+from orderwire.records.schemas.fields import Fit
 
 _REASON_MAX = 200
 TYPES_ADVICE = "supply the publisher's .msg or .idl files with --types"

@@ -11,9 +11,9 @@ from typing import Any
 
 from google.protobuf import descriptor_pb2
 
-from orderwire.kernel.extras import optional_imports
-from orderwire.schemas import SchemaError
-from orderwire.schemas.protobuf import descriptor_set
+from orderwire.base.extras import optional_imports
+from orderwire.records.schemas import SchemaError
+from orderwire.records.schemas.protobuf import descriptor_set
 
 COMPILE_SECONDS = 120
 _BUILT_IN = re.compile(r"(google/(?:protobuf|type|rpc|api)|confluent(?:/type)?)/\w+\.proto")

@@ -14,8 +14,8 @@ from orderwire.pipeline.decoding.encodings import columns
 from orderwire.pipeline.decoding.encodings.columns import Column, Nesting, PayloadReader, ValueRows
 from orderwire.pipeline.decoding.kinds import ANY_DECIMAL, VALUE, Kind
 from orderwire.pipeline.decoding.values import rounded
-from orderwire.schemas import SchemaError
-from orderwire.schemas.protobuf import SCALARS, is_map, is_repeated, message_class
+from orderwire.records.schemas import SchemaError
+from orderwire.records.schemas.protobuf import SCALARS, is_map, is_repeated, message_class
 
 _DYNAMIC = {f"google.protobuf.{name}" for name in ("Struct", "Value", "ListValue")}
 

@@ -8,13 +8,13 @@ from operator import getitem
 import msgspec
 import pyarrow as pa
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.encodings import columns
 from orderwire.pipeline.decoding.encodings.columns import Column, Nesting, PayloadReader, ValueRows
 from orderwire.pipeline.decoding.kinds import VALUE
-from orderwire.schemas import FieldType, Schema, SchemaError
-from orderwire.schemas.fields import Fit
+from orderwire.records.schemas import FieldType, Schema, SchemaError
+from orderwire.records.schemas.fields import Fit
 
 LIBRARIES = {
     "avro": ("fastavro",),

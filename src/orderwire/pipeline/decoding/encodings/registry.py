@@ -13,7 +13,7 @@ from uuid import UUID
 from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
 
 from orderwire.pipeline.errors import OptionError, RegistryUnavailableError
-from orderwire.schemas import Schema, SchemaError
+from orderwire.records.schemas import Schema, SchemaError
 
 TIMEOUT_SECONDS = 30
 _ABSENT = range(40400, 40500)

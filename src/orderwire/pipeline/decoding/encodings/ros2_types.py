@@ -8,14 +8,14 @@ from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from orderwire.kernel.extras import optional_imports
+from orderwire.base.extras import optional_imports
 from orderwire.pipeline.decoding.options import TypeFiles
 from orderwire.pipeline.errors import OptionError
-from orderwire.schemas import Schema, SchemaError
-from orderwire.schemas.verification import definition_hash
+from orderwire.records.schemas import Schema, SchemaError
+from orderwire.records.schemas.verification import definition_hash
 
 if TYPE_CHECKING:
-    from orderwire.schemas.ros2 import Ros2Types
+    from orderwire.records.schemas.ros2 import Ros2Types
 
 _LOG = logging.getLogger(__name__)
 SUFFIXES = (".msg", ".srv", ".action", ".idl")
@@ -142,7 +142,7 @@ class SuppliedTypes:
 
 def _indexed(paths: list[Path]) -> "Ros2Types":
     with optional_imports():
-        from orderwire.schemas.ros2 import Ros2Types
+        from orderwire.records.schemas.ros2 import Ros2Types
 
     try:
         return Ros2Types(paths)

@@ -11,15 +11,8 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
-from orderwire.kernel.extras import optional_imports
-from orderwire.kernel.text import decode_text
-from orderwire.persistence.records import (
-    SCHEMA_HEADER,
-    TYPE_HASH_HEADER,
-    TYPE_TICKET,
-    TYPE_VERIFIED,
-)
-from orderwire.persistence.schemas import Awaited, LogSchemas, awaited_by
+from orderwire.base.extras import optional_imports
+from orderwire.base.text import decode_text
 from orderwire.pipeline.decoding.encodings.framing import Framing, SchemaReference
 from orderwire.pipeline.decoding.encodings.keys import defaults_of
 from orderwire.pipeline.decoding.encodings.readers import reader_of
@@ -28,7 +21,14 @@ from orderwire.pipeline.decoding.options import SchemaFiles, TypeFiles
 from orderwire.pipeline.decoding.remembered import KeyDecoding
 from orderwire.pipeline.errors import OptionError, SchemaLogUnavailableError
 from orderwire.pipeline.log.kafka_client import access_error
-from orderwire.schemas import Schema, SchemaError
+from orderwire.records.records import (
+    SCHEMA_HEADER,
+    TYPE_HASH_HEADER,
+    TYPE_TICKET,
+    TYPE_VERIFIED,
+)
+from orderwire.records.schema_topic import Awaited, LogSchemas, awaited_by
+from orderwire.records.schemas import Schema, SchemaError
 
 _LOG = logging.getLogger(__name__)
 _AVRO_TYPES = ("record", "error", "enum", "fixed")

@@ -9,6 +9,7 @@ from typing import Any, ClassVar, NamedTuple, Self
 import numpy as np
 import pyarrow as pa
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.encodings.framing import Framing, Grouper
 from orderwire.pipeline.decoding.encodings.payloads import PayloadDecoder
 from orderwire.pipeline.decoding.kinds import Kind
@@ -18,7 +19,6 @@ from orderwire.pipeline.decoding.source_columns import Sourced
 from orderwire.pipeline.log.arrays import repeated
 from orderwire.pipeline.log.client import TopicClient
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
-from orderwire.tabular.locations import Location
 
 EXPANDED_BYTES = 1 << 20
 """`batch_bytes` of a format with several rows per record. Each row may come from a few bytes."""

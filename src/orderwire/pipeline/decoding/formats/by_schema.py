@@ -4,8 +4,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.records import SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_VERIFIED
-from orderwire.persistence.schemas import AWAITED_PATTERN
 from orderwire.pipeline.decoding.encodings.framing import Framing, Grouper, type_columns
 from orderwire.pipeline.decoding.encodings.keys import key_columns
 from orderwire.pipeline.decoding.encodings.payloads import SchemaGroup
@@ -15,6 +13,8 @@ from orderwire.pipeline.decoding.name_columns import header_arrays, topic_keys
 from orderwire.pipeline.decoding.records import header_values
 from orderwire.pipeline.decoding.source_columns import header_texts
 from orderwire.pipeline.log.arrow import UNREADABLE_HEADERS
+from orderwire.records.records import SCHEMA_HEADER, TYPE_HASH_HEADER, TYPE_VERIFIED
+from orderwire.records.schema_topic import AWAITED_PATTERN
 
 _TYPE_HASH_VALUE = f"^({TYPE_VERIFIED.decode()}|{AWAITED_PATTERN})$"
 

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 import pyarrow as pa
 from msgspec.structs import replace
 
-from orderwire.persistence.records import SCHEMA_HEADER
 from orderwire.pipeline.decoding.csv_header import CSV_HEADER
 from orderwire.pipeline.decoding.csv_lines import REORDERED
 from orderwire.pipeline.decoding.formats.base import EXPANDED_BYTES, DecodedRows, RefusedRecords
@@ -16,6 +15,7 @@ from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.records import header_values, with_values
 from orderwire.pipeline.decoding.text_values import csv_payloads, with_first_line
 from orderwire.pipeline.errors import OptionError
+from orderwire.records.records import SCHEMA_HEADER
 
 
 class Csv(BySchema):

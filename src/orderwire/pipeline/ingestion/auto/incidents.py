@@ -12,8 +12,8 @@ Only sequence numbers and durations are compared, so a robot's clock may be wron
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 
-from orderwire.persistence.status.records import TRIGGER_STORM
-from orderwire.persistence.status.runs import Run
+from orderwire.records.status.records import TRIGGER_STORM
+from orderwire.records.status.runs import Run
 
 HEARTBEATS_AFTER_ALARM = 2
 """The first of them may have been sent before the alarm."""

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from orderwire.persistence.status.runs import StatusSource
 from orderwire.pipeline.account.evidence import SettledSurvey
 from orderwire.pipeline.account.readings import Surveyed
+from orderwire.records.status.runs import StatusSource
 
 
 class Settlement:

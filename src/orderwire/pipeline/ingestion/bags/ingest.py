@@ -15,13 +15,9 @@ from typing import NamedTuple
 import msgspec
 from pyspark.sql import SparkSession
 
-from orderwire.bags.files import NO_FILES, by_topic, reconcile
-from orderwire.bags.layout import ROBOT, Layout
-from orderwire.bags.playback import cut_notice
-from orderwire.bags.rosbag2 import METADATA, Manifest, read_manifest
-from orderwire.kernel.extras import optional_imports
-from orderwire.kernel.names import is_name
-from orderwire.persistence.schemas import reference
+from orderwire.base.extras import optional_imports
+from orderwire.base.names import is_name
+from orderwire.base.tabular.locations import Location, files_under, locate, remove_folder
 from orderwire.pipeline.decoding.encodings.readers import RAW, reader_of
 from orderwire.pipeline.decoding.encodings.ros2_types import paths_of
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
@@ -49,9 +45,13 @@ from orderwire.pipeline.spark.steps import Steps, run_together
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import reset_folder
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.schemas import Schema, SchemaError
-from orderwire.schemas.ros2 import Ros2Types
-from orderwire.tabular.locations import Location, files_under, locate, remove_folder
+from orderwire.records.bags.files import NO_FILES, by_topic, reconcile
+from orderwire.records.bags.layout import ROBOT, Layout
+from orderwire.records.bags.playback import cut_notice
+from orderwire.records.bags.rosbag2 import METADATA, Manifest, read_manifest
+from orderwire.records.schema_topic import reference
+from orderwire.records.schemas import Schema, SchemaError
+from orderwire.records.schemas.ros2 import Ros2Types
 
 _LOG = logging.getLogger(__name__)
 

@@ -12,14 +12,14 @@ from typing import Literal
 
 import msgspec
 
-from orderwire.kernel import parsed
+from orderwire.base import parsed
+from orderwire.base.tabular.locations import Location, files_under, put
 from orderwire.pipeline.errors import FencedError, LakeError
 from orderwire.pipeline.ingestion.bags import presence
 from orderwire.pipeline.journal.bag_positions import Expected
 from orderwire.pipeline.journal.bag_removals import FOLDER
 from orderwire.pipeline.spark.steps import Steps
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.tabular.locations import Location, files_under, put
 
 
 class BagPlan(msgspec.Struct):

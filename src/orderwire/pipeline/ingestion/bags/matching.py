@@ -18,11 +18,11 @@ from typing import NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.kinds import FILE_COLUMNS, METADATA, NAME_COLUMNS, RESERVED, TIME
 from orderwire.pipeline.ingestion.bags.tasks import LISTED
 from orderwire.pipeline.journal.bag_positions import INDEX_BITS
 from orderwire.pipeline.storage.parts import PartitionValues, PartWriter, file_batches
-from orderwire.tabular.locations import Location
 
 TOLERANCE_MIN_US = 5_000
 TOLERANCE_MAX_US = 1_000_000

@@ -13,7 +13,8 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from orderwire.kernel import NS_PER_MS
+from orderwire.base import NS_PER_MS
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.ingestion.bags.matching import (
     BagDataFile,
     BlockSearch,
@@ -28,7 +29,6 @@ from orderwire.pipeline.spark.steps import Steps, Tasks
 from orderwire.pipeline.storage.features import check_readable
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.tabular.locations import Location
 
 _LOG = logging.getLogger(__name__)
 

@@ -10,8 +10,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.kernel.names import overlap
+from orderwire.base import NS_PER_MS
+from orderwire.base.names import overlap
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.account.amendments.bag_entries import BAGS, BagEntry
 from orderwire.pipeline.account.evidence import Backfill
 from orderwire.pipeline.account.lakes import find_gaps
@@ -32,7 +33,6 @@ from orderwire.pipeline.spark.steps import TASK_BYTES, Steps, Tasks
 from orderwire.pipeline.storage.features import check_readable
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.tabular.locations import Location
 
 BUCKET_ROWS = 400_000
 """The prints that one task holds in memory to pair them."""

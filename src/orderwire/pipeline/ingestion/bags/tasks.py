@@ -12,18 +12,18 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.bags.blocks import BagRecord, SampleDetails
-from orderwire.bags.files import BagFile
-from orderwire.bags.layout import BagError, Block, Definitions, Layout
-from orderwire.kernel.names import topic_name
-from orderwire.persistence.records import SCHEMA_HEADER, TYPE_HASH_HEADER
+from orderwire.base.names import topic_name
+from orderwire.base.tabular.locations import Location, locate, open_input, open_output
 from orderwire.pipeline.decoding.kinds import FILE_COLUMNS, NAME_COLUMNS
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.bag_positions import INDEX_BITS, Expected
 from orderwire.pipeline.storage.lake_files import NOT_SHARED
 from orderwire.pipeline.storage.parts import READ_ROWS, dataset
-from orderwire.tabular.locations import Location, locate, open_input, open_output
+from orderwire.records.bags.blocks import BagRecord, SampleDetails
+from orderwire.records.bags.files import BagFile
+from orderwire.records.bags.layout import BagError, Block, Definitions, Layout
+from orderwire.records.records import SCHEMA_HEADER, TYPE_HASH_HEADER
 
 _TIME_MAX = 2**63 - 1
 _ROW = struct.Struct("<qqQQ")

@@ -19,7 +19,7 @@ from orderwire.pipeline.ingestion.fleet.tasks import StagedRecords
 from orderwire.pipeline.ingestion.typed.task import Decoded, DecodeTask
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
 from orderwire.pipeline.spark.steps import Bundle, Call, call_each
-from orderwire.schemas import Schema
+from orderwire.records.schemas import Schema
 
 _settings = attrgetter(*(each.name for each in fields(Decoding)), "trim_headers")
 

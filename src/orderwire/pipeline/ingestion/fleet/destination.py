@@ -23,8 +23,7 @@ from pathlib import Path
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
-from orderwire.persistence.enrolled import owner_of
-from orderwire.persistence.schemas import Awaited
+from orderwire.base.tabular.locations import Location, remove_folder
 from orderwire.pipeline.decoding import assembly
 from orderwire.pipeline.errors import DataLossError, LakeError, OptionError
 from orderwire.pipeline.ingestion.bags.ingest import ROUND_BYTES_PER_CORE, TASK_BYTES_MAX
@@ -63,7 +62,8 @@ from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import CHECKPOINT_COMMITS, Lake
 from orderwire.pipeline.storage.lake_files import sync_files
 from orderwire.pipeline.storage.staged_files import Extent, StagedSizes, find_extents
-from orderwire.tabular.locations import Location, remove_folder
+from orderwire.records.enrolled import owner_of
+from orderwire.records.schema_topic import Awaited
 
 _LOG = logging.getLogger(__name__)
 FIRST_ROWS = 500

@@ -26,7 +26,7 @@ from orderwire.pipeline.journal.journal import CommitJournal
 from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.schemas import Schema
+from orderwire.records.schemas import Schema
 
 _LOG = logging.getLogger(__name__)
 

@@ -15,6 +15,7 @@ import pyarrow as pa
 from deltalake.exceptions import DeltaError
 from pyspark.sql import SparkSession
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.account.ledger import AccountLedger
 from orderwire.pipeline.decoding.kinds import NAME_COLUMNS, Kind
 from orderwire.pipeline.errors import FencedError, InterferenceError, LakeError, OptionError
@@ -37,7 +38,6 @@ from orderwire.pipeline.sequences.scans import DataFile
 from orderwire.pipeline.spark.failures import FAILURES
 from orderwire.pipeline.spark.steps import Steps, run_together
 from orderwire.pipeline.storage.concurrency import concurrently
-from orderwire.tabular.locations import Location
 
 
 class FleetChange(NamedTuple):

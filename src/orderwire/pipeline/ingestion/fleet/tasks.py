@@ -11,9 +11,7 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from orderwire.persistence.enrolled import owner_of
-from orderwire.persistence.records import SCHEMA_HEADER
-from orderwire.persistence.schemas import reference_of
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.kinds import NAME_COLUMNS
 from orderwire.pipeline.decoding.name_columns import header_arrays
 from orderwire.pipeline.decoding.records import REFUSAL
@@ -25,7 +23,9 @@ from orderwire.pipeline.sequences.numbering import Collector
 from orderwire.pipeline.spark.sizes import BATCH_BYTES
 from orderwire.pipeline.storage.lake_files import NOT_SHARED
 from orderwire.pipeline.storage.staged_files import Extent, StagedSizes, StagedWriter, read_extents
-from orderwire.tabular.locations import Location
+from orderwire.records.enrolled import owner_of
+from orderwire.records.records import SCHEMA_HEADER
+from orderwire.records.schema_topic import reference_of
 
 TABLES_MAX = 500
 """Tables that each enrolled source may add to a fleet, and that all other writers may add."""

@@ -5,8 +5,8 @@ from os import PathLike, fspath
 from pathlib import Path
 from typing import Any
 
-from orderwire.bags.files import HEAD_BYTES, is_bag_content
-from orderwire.kernel.timestamps import EPOCH_MICROSECONDS
+from orderwire.base.tabular.locations import Location, files_under, locate, open_input
+from orderwire.base.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding.declarations import charset_name
 from orderwire.pipeline.decoding.formats.csv import delimiter_of
 from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
@@ -17,7 +17,7 @@ from orderwire.pipeline.ingestion.history.options import DATE_ORDERS, ImportOpti
 from orderwire.pipeline.ingestion.history.templates import TagNames
 from orderwire.pipeline.ingestion.typed.landing import check_table_name
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.tabular.locations import Location, files_under, locate, open_input
+from orderwire.records.bags.files import HEAD_BYTES, is_bag_content
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".dat", ".log", ".json", ".jsonl", ".ndjson", ".lp", ".line")
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 import pyarrow as pa
 
+from orderwire.base.tabular.locations import Location, open_input, put
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.history.dialects import Dialect, dialect_of
 from orderwire.pipeline.ingestion.history.entries import Entry, EntryContext, EntrySplitter
@@ -21,7 +22,6 @@ from orderwire.pipeline.ingestion.history.findings import FileError, LineError, 
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.history.text_files import read_lines
 from orderwire.pipeline.storage.lake_files import NOT_SHARED
-from orderwire.tabular.locations import Location, open_input, put
 
 BLOCK_CHARACTERS = 4 << 20
 HEAD_LINES = 1_000

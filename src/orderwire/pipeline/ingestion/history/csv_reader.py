@@ -3,7 +3,7 @@
 import re
 from functools import lru_cache
 
-from orderwire.kernel.text import csv_field
+from orderwire.base.text import csv_field
 from orderwire.pipeline.decoding.formats.tags.values import bare_value, number_and_text
 from orderwire.pipeline.ingestion.history.entries import EntryContext
 from orderwire.pipeline.ingestion.history.findings import LineError

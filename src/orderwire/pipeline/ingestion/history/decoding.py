@@ -7,6 +7,7 @@ from pathlib import PurePath
 
 import pyarrow as pa
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
 from orderwire.pipeline.ingestion.history.blocks import HistoryBlock
 from orderwire.pipeline.ingestion.history.csv_reader import CsvReader
@@ -18,7 +19,6 @@ from orderwire.pipeline.ingestion.history.matching import READINGS, WaitingFile,
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.history.point_reader import PointReader
 from orderwire.pipeline.ingestion.history.reader import EntryReader, Row, UntimedError
-from orderwire.tabular.locations import Location
 
 FILE_ROWS = 131_072
 READERS: dict[str, Callable[..., EntryReader]] = {

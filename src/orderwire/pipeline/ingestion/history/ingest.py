@@ -17,6 +17,7 @@ from functools import partial
 import msgspec
 from pyspark.sql import SparkSession
 
+from orderwire.base.tabular.locations import Location, remove_folder
 from orderwire.pipeline.account import horizon
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.formats.tags.columns import STORED
@@ -47,7 +48,6 @@ from orderwire.pipeline.spark.sizes import groups_of
 from orderwire.pipeline.storage.features import check_readable
 from orderwire.pipeline.storage.lake import FILES_LOCK_SECONDS, Lake
 from orderwire.pipeline.storage.lake_files import reported_files
-from orderwire.tabular.locations import Location, remove_folder
 
 _LOG = logging.getLogger(__name__)
 APPLICATION = "import"

@@ -13,10 +13,10 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from orderwire.kernel import parsed
+from orderwire.base import parsed
+from orderwire.base.tabular.locations import Location, files_under, put
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.history.options import ImportOptions
-from orderwire.tabular.locations import Location, files_under, put
 
 FOLDER = "_imports"
 

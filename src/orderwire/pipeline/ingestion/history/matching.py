@@ -17,10 +17,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
+from orderwire.base.tabular.locations import Location, open_output
 from orderwire.pipeline.decoding.formats.tags.columns import METADATA, SORT_ORDER, STORED
 from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.storage.parts import PartWriter, dataset
-from orderwire.tabular.locations import Location, open_output
 
 READINGS = pa.schema(column for column in STORED if column.name not in METADATA.names)
 PERIOD_BYTES = 24 << 20

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from orderwire.kernel.text import csv_rows
+from orderwire.base.text import csv_rows
 from orderwire.pipeline.ingestion.history.findings import LineError
 from orderwire.pipeline.ingestion.history.text_files import LINE_CHARACTERS_MAX
 

@@ -8,7 +8,7 @@ from functools import cache, lru_cache, partial
 
 from msgspec.structs import replace
 
-from orderwire.kernel.names import topic_name
+from orderwire.base.names import topic_name
 from orderwire.pipeline.decoding.formats.tags.line_protocol import tag_of
 from orderwire.pipeline.decoding.formats.tags.paths import TAG_CHARACTERS_MAX, is_name
 from orderwire.pipeline.decoding.formats.tags.readings import TagMessage, TagReading, as_sent

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from orderwire.kernel.timestamps import is_only_date
+from orderwire.base.timestamps import is_only_date
 from orderwire.pipeline.ingestion.history.findings import LineError
 
 _FLAGS = re.ASCII | re.IGNORECASE

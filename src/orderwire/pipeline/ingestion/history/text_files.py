@@ -7,10 +7,10 @@ import zlib
 from collections.abc import Generator, Iterator
 from typing import Any
 
-from orderwire.bags.files import is_bag_content
-from orderwire.kernel.text import PACKED, encoding_of
+from orderwire.base.tabular.locations import Location, open_input
+from orderwire.base.text import PACKED, encoding_of
 from orderwire.pipeline.ingestion.history.findings import FileError, LineError
-from orderwire.tabular.locations import Location, open_input
+from orderwire.records.bags.files import is_bag_content
 
 LINE_CHARACTERS_MAX = 16 << 20
 _BUFFER_BYTES = 1 << 20

@@ -2,7 +2,7 @@
 
 import re
 
-from orderwire.kernel.timestamps import (
+from orderwire.base.timestamps import (
     EVIDENT,
     AmbiguousDateError,
     DateOrderError,

@@ -12,6 +12,7 @@ from operator import and_
 import pyarrow as pa
 import pyarrow.dataset as ds
 
+from orderwire.base.tabular.locations import Location, parquet_dataset
 from orderwire.pipeline.decoding.advice import warn_of_dead_letters
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS
@@ -25,7 +26,6 @@ from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.snapshot import TRANSACTION_RETENTION
 from orderwire.pipeline.storage.tables import DEAD_SUFFIX
-from orderwire.tabular.locations import Location, parquet_dataset
 
 SUFFIX = DEAD_SUFFIX
 

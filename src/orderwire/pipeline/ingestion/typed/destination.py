@@ -12,6 +12,7 @@ import pyarrow as pa
 from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame
 
+from orderwire.base.tabular.locations import Location, parquet_dataset, remove_folder
 from orderwire.pipeline.decoding import assembly, evolution, kinds
 from orderwire.pipeline.decoding.conversion import ColumnPath
 from orderwire.pipeline.decoding.declarations import with_partition_columns
@@ -50,7 +51,6 @@ from orderwire.pipeline.spark.steps import Steps
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import arrow_columns, read_parquet, write_parquet
 from orderwire.pipeline.storage.parts import UPSERT_FILE_ROWS
-from orderwire.tabular.locations import Location, parquet_dataset, remove_folder
 
 STAGING = "_staging"
 """A folder in the table's, for decoded records that are not yet its rows."""

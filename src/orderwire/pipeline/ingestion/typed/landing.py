@@ -21,6 +21,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import SparkSession
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding import column_limit, evolution, kinds
 from orderwire.pipeline.decoding.advice import Advice
 from orderwire.pipeline.decoding.conversion import ColumnPath
@@ -51,8 +52,7 @@ from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.parts import dataset
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.schemas import Schema
-from orderwire.tabular.locations import Location
+from orderwire.records.schemas import Schema
 
 _LOG = logging.getLogger(__name__)
 COMMIT_ATTEMPTS_MAX = 10

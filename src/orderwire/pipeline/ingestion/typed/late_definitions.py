@@ -12,11 +12,11 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.schemas import AWAITED_PATTERN, Awaited
 from orderwire.pipeline.ingestion.typed.landing import Landing
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS
 from orderwire.pipeline.log.arrays import distinct_rows
 from orderwire.pipeline.storage.parts import file_batches
+from orderwire.records.schema_topic import AWAITED_PATTERN, Awaited
 
 _REASON = pa.schema([DEAD_LETTERS.field("reason")])
 _ORIGIN = pa.schema(map(DEAD_LETTERS.field, ("topic", "reason", "headers")))

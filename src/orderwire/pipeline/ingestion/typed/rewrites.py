@@ -8,6 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.conversion import (
     ColumnPath,
@@ -22,7 +23,6 @@ from orderwire.pipeline.decoding.json_text import to_json
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.parts import PartitionValues, PartitionWriter, file_batches
-from orderwire.tabular.locations import Location
 
 StoredFile = tuple[str, PartitionValues]
 

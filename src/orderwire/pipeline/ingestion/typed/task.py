@@ -12,6 +12,7 @@ from typing import NamedTuple, Protocol
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.encodings.framing import SchemaReference
 from orderwire.pipeline.decoding.evolution import SchemaType
 from orderwire.pipeline.decoding.formats.base import RefusedRecords
@@ -29,7 +30,6 @@ from orderwire.pipeline.sequences.arrivals import Parcel
 from orderwire.pipeline.sequences.numbering import Collector
 from orderwire.pipeline.storage.lake_files import NOT_SHARED
 from orderwire.pipeline.storage.parts import FILE_PREFIX, PartitionWriter, PartWriter, file_batches
-from orderwire.tabular.locations import Location
 
 DEAD_LETTERS = pa.schema([*RECORD, ("reason", pa.string()), ("batch", pa.int64())])
 

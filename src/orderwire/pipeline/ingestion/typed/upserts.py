@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.kinds import METADATA
 from orderwire.pipeline.ingestion.typed.rewrites import StoredFile, added_files
 from orderwire.pipeline.ingestion.typed.target import TargetTable
@@ -20,7 +21,6 @@ from orderwire.pipeline.ingestion.typed.upsert_tasks import Upsert
 from orderwire.pipeline.storage.lake import Appended
 from orderwire.pipeline.storage.lake_files import reset_folder
 from orderwire.pipeline.storage.parts import dataset
-from orderwire.tabular.locations import Location
 
 
 @dataclass(frozen=True)

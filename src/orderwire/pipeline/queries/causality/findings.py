@@ -9,9 +9,9 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from orderwire.persistence.bridged import SYSTEMS
 from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.pipeline.queries.causality.messages import CausalRow
+from orderwire.records.bridged import SYSTEMS
 
 Basis = Literal["recorded", "inferred", "none"]
 HOPS_MAX = 64

@@ -13,8 +13,6 @@ from typing import NamedTuple
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from orderwire.persistence.heartbeats import is_heartbeat
-from orderwire.persistence.node_graph import Graph, NodeInput, decode_graph, participant_of
 from orderwire.pipeline.queries.causality.findings import (
     HOPS_MAX,
     CauseFindings,
@@ -24,6 +22,8 @@ from orderwire.pipeline.queries.causality.findings import (
 )
 from orderwire.pipeline.queries.causality.latched import Latched, LatchedRequest, search_latched
 from orderwire.pipeline.queries.causality.messages import GRAPHED, CausalRow, TimeWindows
+from orderwire.records.heartbeats import is_heartbeat
+from orderwire.records.node_graph import Graph, NodeInput, decode_graph, participant_of
 
 
 class _Visit(NamedTuple):

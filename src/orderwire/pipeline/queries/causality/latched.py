@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 from pyspark.sql import functions as F
 
-from orderwire.kernel import NS_PER_S
-from orderwire.persistence.node_graph import LatchedWriter, decode_graph, participant_of
+from orderwire.base import NS_PER_S
 from orderwire.pipeline.queries.causality.findings import small_frame
 from orderwire.pipeline.queries.causality.messages import DELAY_NS, GRAPHED, CausalRow, TimeWindows
+from orderwire.records.node_graph import LatchedWriter, decode_graph, participant_of
 
 FIRST_STEP_NS = 3_600 * NS_PER_S
 STEP_FACTOR = 8

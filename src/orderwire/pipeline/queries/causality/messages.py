@@ -12,10 +12,7 @@ from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, BinaryType
 
-from orderwire.kernel import NS_PER_S, NS_PER_US
-from orderwire.persistence.bridged import SYSTEMS, VIA, number_headers, time_headers
-from orderwire.persistence.node_graph import GRAPH_HEADER, REPEAT_NS
-from orderwire.persistence.records import HEADER, PREFIX_HEADER
+from orderwire.base import NS_PER_S, NS_PER_US
 from orderwire.pipeline.decoding.kinds import source_names
 from orderwire.pipeline.log.order_columns import ORDER
 from orderwire.pipeline.log.trimmed_headers import ABSENT, PUBLISHER_PATTERN
@@ -25,6 +22,9 @@ from orderwire.pipeline.storage.delta_log import logged_field
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.snapshot import Snapshot
 from orderwire.pipeline.storage.statistics import TRUNCATED_TIME, is_within
+from orderwire.records.bridged import SYSTEMS, VIA, number_headers, time_headers
+from orderwire.records.node_graph import GRAPH_HEADER, REPEAT_NS
+from orderwire.records.records import HEADER, PREFIX_HEADER
 
 DELAY_NS = 10 * NS_PER_S
 """A row is found if its record time or its `_time` is this close to the window."""

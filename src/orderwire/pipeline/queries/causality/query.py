@@ -11,8 +11,7 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from orderwire.kernel import NS_PER_S
-from orderwire.persistence.status.gaps import Gap
+from orderwire.base import NS_PER_S
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import find_gaps
 from orderwire.pipeline.account.report import GapReport
@@ -38,6 +37,7 @@ from orderwire.pipeline.queries.causality.messages import (
 )
 from orderwire.pipeline.queries.causality.recorded import RecordedSearch
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.records.status.gaps import Gap
 
 _LOG = logging.getLogger(__name__)
 

@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from orderwire.persistence.names import parse_shared
-from orderwire.persistence.records import Cause
 from orderwire.pipeline.queries.causality.findings import (
     HOPS_MAX,
     CauseFindings,
@@ -16,6 +14,8 @@ from orderwire.pipeline.queries.causality.findings import (
 )
 from orderwire.pipeline.queries.causality.messages import CausalRow, TimeWindows
 from orderwire.pipeline.queries.order.queries import causal_past
+from orderwire.records.names import parse_shared
+from orderwire.records.records import Cause
 
 
 class RecordedSearch:

@@ -2,7 +2,7 @@
 
 from pyspark.sql import DataFrame
 
-from orderwire.kernel import NS_PER_MS
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.sequences.spans import NO_TIME
 

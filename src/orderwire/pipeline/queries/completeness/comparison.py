@@ -14,10 +14,7 @@ from msgspec.structs import replace
 from pyspark import StorageLevel
 from pyspark.sql import DataFrame
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.names import topic_name
-from orderwire.persistence.status.gaps import Gap
-from orderwire.persistence.status.topics import source_of
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.account.derive import derive, in_order
 from orderwire.pipeline.account.evidence import Evidence, TopicLog
 from orderwire.pipeline.account.missing_status import STATUS_MISSING, unlisted_streams
@@ -37,6 +34,9 @@ from orderwire.pipeline.queries.completeness.survey import (
 )
 from orderwire.pipeline.sequences.spans import Series, Span
 from orderwire.pipeline.spark.failures import unwrapped_task_errors
+from orderwire.records.names import topic_name
+from orderwire.records.status.gaps import Gap
+from orderwire.records.status.topics import source_of
 
 ROWS_NOT_COUNTED = "rows_not_counted"
 _NO_SOURCE = ""

@@ -9,7 +9,6 @@ import msgspec
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
-from orderwire.persistence.status.gaps import Gap
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.lakes import combined, table_reports
 from orderwire.pipeline.account.report import GapReport
@@ -23,6 +22,7 @@ from orderwire.pipeline.spark.compat import has_jvm
 from orderwire.pipeline.spark.jobs import map_tasks
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.records.status.gaps import Gap
 
 _LOG = logging.getLogger(__name__)
 _NS_PER_US = 1_000

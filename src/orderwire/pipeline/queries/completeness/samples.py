@@ -7,10 +7,7 @@ from typing import NamedTuple
 from pyspark.sql import DataFrame, Row
 from pyspark.sql import functions as F
 
-from orderwire.kernel.names import is_name
-from orderwire.persistence.names import topic_name
-from orderwire.persistence.records import PARTITION
-from orderwire.persistence.status.gaps import State
+from orderwire.base.names import is_name
 from orderwire.pipeline.account.evidence import RowFault
 from orderwire.pipeline.account.streams import NOT_INGESTED
 from orderwire.pipeline.account.topics import DELETED
@@ -21,6 +18,9 @@ from orderwire.pipeline.queries.completeness.log_records import NOT_SELECTED
 from orderwire.pipeline.queries.completeness.offsets import RECORD
 from orderwire.pipeline.queries.completeness.survey import CHANGED
 from orderwire.pipeline.sequences.spans import NO_OFFSET, Series, Span
+from orderwire.records.names import topic_name
+from orderwire.records.records import PARTITION
+from orderwire.records.status.gaps import State
 
 _SERIES = "topic", "plain_partition", "stream"
 _FAULT = f"""

@@ -12,11 +12,8 @@ from typing import NamedTuple
 
 from confluent_kafka import KafkaException
 
-from orderwire.aio.net.status_follower import StatusFollower
-from orderwire.kernel import NS_PER_MS
-from orderwire.kernel.names import overlap
-from orderwire.persistence.names import kafka_name, topic_name
-from orderwire.persistence.status.clock import BrokerClock
+from orderwire.base import NS_PER_MS
+from orderwire.base.names import overlap
 from orderwire.pipeline.account.evidence import announced_streams, shown_topic
 from orderwire.pipeline.account.subsets import takes_all
 from orderwire.pipeline.errors import BrokerUnavailableError, OptionError
@@ -27,6 +24,9 @@ from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, TopicPartition, Watermarks
 from orderwire.pipeline.sequences.spans import NO_TIME
 from orderwire.pipeline.source.selection import NamedTopics, subset_of
+from orderwire.records.names import kafka_name, topic_name
+from orderwire.records.status.clock import BrokerClock
+from orderwire.records.status.follower import StatusFollower
 
 CHANGED = "changed_topic"
 DELETED_TOPIC = "topic_deleted"

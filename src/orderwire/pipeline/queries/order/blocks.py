@@ -20,9 +20,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.base.tabular.arrays import I64, Bools, integers, whole
 from orderwire.pipeline.log.generations import changes, log_order
 from orderwire.pipeline.queries.order.parts import DRIVER, Keyed, Parts
-from orderwire.tabular.arrays import I64, Bools, integers, whole
 
 _KEYS_PER_BLOCK = 256
 """Samples from which the driver divides the sequence numbers among the tasks that rank them."""

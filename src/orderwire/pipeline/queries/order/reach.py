@@ -11,10 +11,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.base.tabular.arrays import integers
 from orderwire.pipeline.log.generations import changes
 from orderwire.pipeline.queries.order.parts import DRIVER, Keyed, Parts
 from orderwire.pipeline.queries.order.tasks import follow_edges
-from orderwire.tabular.arrays import integers
 
 Frontier: TypeAlias = dict[int, int]
 """Stream → highest sequence number reached. The future is the past with negated numbers."""

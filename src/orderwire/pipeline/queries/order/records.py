@@ -7,10 +7,10 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import AtomicType, DataType, NumericType
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.records import HEADER, PARTITION
+from orderwire.base import NS_PER_MS
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.order_columns import ORDER
+from orderwire.records.records import HEADER, PARTITION
 
 RECORD = "__orderwire_record"
 """The struct column that `with_record` adds."""

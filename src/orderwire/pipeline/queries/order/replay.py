@@ -1,6 +1,6 @@
 """The order in which a reader's `Merge` releases complete logs, in a form that tasks can share.
 
-`Replay` makes the decisions of `persistence.merge.Merge`, which is its reference in the tests. It
+`Replay` makes the decisions of `records.merge.Merge`, which is its reference in the tests. It
 differs in three ways. It can stop before any step and continue elsewhere from a small
 `ReplayState`. It needs only the rows of the steps that it takes. And a waiting stream sleeps until
 its cause is released, so the cost does not grow with the number of streams that wait.
@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from orderwire.base.tabular.arrays import I64, integers
 from orderwire.pipeline.queries.order.blocks import OrderLayout, causes_of
-from orderwire.tabular.arrays import I64, integers
 
 UNLIMITED = 2**63 - 1
 IDLE = -2

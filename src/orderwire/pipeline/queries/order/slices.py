@@ -19,6 +19,7 @@ from typing import Any, Generic, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from orderwire.base.tabular.arrays import I64, Bools, integers
 from orderwire.pipeline.log.generations import changes, running_max
 from orderwire.pipeline.queries.order.blocks import (
     OrderLayout,
@@ -32,7 +33,6 @@ from orderwire.pipeline.queries.order.blocks import (
 )
 from orderwire.pipeline.queries.order.parts import DRIVER, Keyed
 from orderwire.pipeline.queries.order.replay import ROUND, UNLIMITED, Box, Replay, ReplayState
-from orderwire.tabular.arrays import I64, Bools, integers
 
 _SAMPLES_PER_SLICE = 1_024
 _SAMPLES_PER_STREAM = 64

@@ -6,11 +6,11 @@ from functools import partial
 import numpy as np
 import pyarrow as pa
 
+from orderwire.base.tabular.arrays import integers
 from orderwire.pipeline.log.generations import changes
 from orderwire.pipeline.queries.order.blocks import OrderLayout, keys_of, prepare, read_block
 from orderwire.pipeline.queries.order.parts import LocalParts
 from orderwire.pipeline.queries.order.replay import Box, Replay, ReplayState
-from orderwire.tabular.arrays import integers
 
 RECORD_KEY = ("offset", "partition", "topic", "stream", "sequence")
 """Identifies a record, also after its topic was recreated. A plain record's stream is 0.

@@ -29,7 +29,7 @@ from orderwire.pipeline.source.frames.rows import TaskRows
 from orderwire.pipeline.source.options import DecodeOptions, SourceOptions
 from orderwire.pipeline.source.reading import SourceReading, Work
 from orderwire.pipeline.source.subscription import Subscription
-from orderwire.schemas import Schema
+from orderwire.records.schemas import Schema
 
 SAMPLE_BYTES_MAX = 256 << 20
 END_ROWS_MIN = 10

@@ -10,7 +10,7 @@ from functools import lru_cache
 from orderwire.pipeline.decoding.encodings.framing import SchemaReference
 from orderwire.pipeline.decoding.encodings.sources import SchemaSources
 from orderwire.pipeline.log.outages import despite_outages
-from orderwire.schemas import Schema
+from orderwire.records.schemas import Schema
 
 QUERIES_MAX = 16
 """A worker remembers the schemas of this many queries."""

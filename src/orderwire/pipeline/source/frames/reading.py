@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 from msgspec import structs
 from pyspark.sql.types import StructType
 
+from orderwire.base.tabular.locations import Location, locate
 from orderwire.pipeline.decoding import assembly, kinds
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.records import RECORD
@@ -26,7 +27,6 @@ from orderwire.pipeline.source.frames.rows import FixedRows, Projection
 from orderwire.pipeline.source.options import SourceOptions
 from orderwire.pipeline.source.reading import Connect, SourceReading, Work, connect
 from orderwire.pipeline.spark.compat import arrow_schema
-from orderwire.tabular.locations import Location, locate
 
 _LOG = logging.getLogger(__name__)
 _KEEP_MISFITS = (

@@ -13,6 +13,7 @@ import duckdb
 import pyarrow as pa
 from deltalake.exceptions import DeltaError
 
+from orderwire.base.tabular.locations import Location, S3Path
 from orderwire.pipeline.errors import InterferenceError, LakeError
 from orderwire.pipeline.storage.catalog import TableCatalog
 from orderwire.pipeline.storage.parts import ROW_GROUP_ROWS
@@ -27,7 +28,6 @@ from orderwire.pipeline.storage.reader.versions import (
     outputs,
 )
 from orderwire.pipeline.storage.tables import TABLES
-from orderwire.tabular.locations import Location, S3Path
 
 MEMORY_MIB = 1_024
 """For all running statements. One that needs more fails, because nothing is spilled to disk."""

@@ -9,8 +9,8 @@ from urllib.parse import quote, unquote
 
 from fsspec import AbstractFileSystem  # type: ignore[import-untyped]
 
+from orderwire.base.tabular.locations import S3Path
 from orderwire.pipeline.storage.objects import read_range
-from orderwire.tabular.locations import S3Path
 
 PREFIX = "lake://objects/"
 

@@ -8,11 +8,11 @@ import pytest
 from broker_harness.logs import placed
 
 from orderwire.broker.log import DiskStorage, LogDamaged, MemoryStorage, Refused, Storage
-from orderwire.broker.log.faulty import FaultyStorage, PowerFailure
 from orderwire.broker.log.storage import StorageError
 from orderwire.broker.replication.active.pending_journal import PendingJournal
 from orderwire.broker.wire.batch import BatchHeader, walk
 from orderwire.kafka.error_codes import ErrorCode
+from orderwire_lab.sim.faulty_storage import FaultyStorage, PowerFailure
 
 MAKERS: dict[str, Callable[[Path], Storage]] = {
     "memory": lambda _: MemoryStorage(),

@@ -3,11 +3,11 @@
 import pytest
 from broker_harness.replica_group import ReplicaGroup
 
+from orderwire.base import NS_PER_MS
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import LogAppended
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.active.messages import Commit, SyncCopy, SyncPull
-from orderwire.kernel import NS_PER_MS
 
 
 def _waves(group: ReplicaGroup, token: int) -> int:

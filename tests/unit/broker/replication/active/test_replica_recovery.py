@@ -4,6 +4,7 @@ import pytest
 from broker_harness.logs import placed
 from broker_harness.replica_group import ReplicaGroup
 
+from orderwire.base import Instant
 from orderwire.broker.log import LogAppended, LogConfig, MemoryStorage, Refused
 from orderwire.broker.replication import effects as asked
 from orderwire.broker.replication.active.messages import (
@@ -27,7 +28,6 @@ from orderwire.broker.replication.settings import OrphanPolicy, ReplicationSetti
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.wire.batch import CONTROL
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import Instant
 
 NOON = Instant(1_700_000_000_000_000_000)
 

@@ -3,6 +3,7 @@
 import msgspec
 from broker_harness.replica_group import ReplicaGroup
 
+from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import LogAppended, Refused
 from orderwire.broker.replication import effects as asked
@@ -27,7 +28,6 @@ from orderwire.broker.replication.settings import (
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import read_header
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, Instant
 
 
 def test_r1_offsets_are_consecutive_and_sessions_are_assigned_round_robin() -> None:

@@ -5,13 +5,13 @@ from random import Random
 import pytest
 from broker_harness.replication_lanes import NOON, Side, batch
 
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.broker.log import BesideDamaged, LogDamaged, MemoryStorage, StorageError
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.lanes.copy import LaneCopy
 from orderwire.broker.replication.lanes.cuts import CUTS, FILE_BYTES_MAX, CutHistory
 from orderwire.broker.replication.lanes.lane import STAY_BITS, LaneFiles
 from orderwire.broker.replication.lanes.messages import CutRecord
-from orderwire.kernel import NS_PER_MS, NS_PER_S
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 
 def test_a_lane_returns_the_appended_batches() -> None:

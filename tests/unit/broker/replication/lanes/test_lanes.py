@@ -7,6 +7,7 @@ from broker_harness.counting_storage import CountingStorage
 from broker_harness.replication_lanes import Side, batch
 from crc32c import crc32c
 
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import LogAppended, MemoryStorage
 from orderwire.broker.replication.effects import MemberRemoved
@@ -20,7 +21,6 @@ from orderwire.broker.replication.lanes.messages import (
     LaneForward,
 )
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, NS_PER_S
 
 
 @pytest.fixture

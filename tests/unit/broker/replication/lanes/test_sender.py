@@ -7,12 +7,12 @@ from broker_harness.replication_lanes import Side, batch, lane_replica
 from broker_harness.replication_shapes import aimed_run
 from sweeps import swept
 
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.broker.replication.lanes import sender
 from orderwire.broker.replication.lanes.messages import LaneData, LaneFetch, LaneRelay
 from orderwire.broker.replication.lanes.replica import ActiveActiveLanes
 from orderwire.broker.replication.settings import BULK_GAP_NS, BULK_RECORDS, Mode
-from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.research.sim.replication.run import run_replication
+from orderwire_lab.sim.replication.run import run_replication
 
 pytestmark = pytest.mark.paper("S004:4.3")
 SIZE = 100_000

@@ -7,10 +7,11 @@ import pytest
 from broker_harness.logs import batch
 from broker_harness.standby_group import Group, running
 
+from orderwire.base import NS_PER_MS, NS_PER_S
+from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import LogAppended, LogConfig, LogDamaged, Refused
 from orderwire.broker.log.epochs import EpochHistory
-from orderwire.broker.log.faulty import FaultyStorage
 from orderwire.broker.replication.effects import (
     ChangeIsr,
     Deposed,
@@ -39,8 +40,7 @@ from orderwire.broker.replication.standby.term import (
 )
 from orderwire.broker.replication.view import BrokerId, Move, PartitionView
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.kernel.errors import RemoteProtocolError
+from orderwire_lab.sim.faulty_storage import FaultyStorage
 
 SECONDS = NS_PER_S
 TIMEOUT = ReplicationSettings().round_timeout_ns

@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel.parsing import UNREADABLE
+from orderwire.base.parsing import UNREADABLE
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.advice import NO_KEY
 from orderwire.pipeline.decoding.encodings.columns import PayloadReader
@@ -45,7 +45,7 @@ from orderwire.pipeline.decoding.source_columns import Sourced
 from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.log.arrow import UNREADABLE_HEADERS
-from orderwire.schemas import Schema
+from orderwire.records.schemas import Schema
 
 _SHOWN_MAX = 80
 _KEY_CHANGE = ("__debezium.newkey", "__debezium.oldkey")

@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from orderwire.kernel import NS_PER_MS, NS_PER_S
-from orderwire.persistence.records import HEADER, correction_of, decode_header
-from orderwire.persistence.sparkplug import MODULUS, NEAR, ORDER_HEADER, REORDER_S, SparkplugOrder
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.pipeline.decoding.formats.sparkplug.order import WINDOW_NS, Arrival, precedes
 from orderwire.pipeline.decoding.formats.sparkplug.payloads import parse
 from orderwire.pipeline.decoding.values import UndecodableError
+from orderwire.records.records import HEADER, correction_of, decode_header
+from orderwire.records.sparkplug import MODULUS, NEAR, ORDER_HEADER, REORDER_S, SparkplugOrder
 
 NAMESPACE = "spBv1.0"
 LIFECYCLE = ("NBIRTH", "NDEATH", "DBIRTH", "DDEATH")

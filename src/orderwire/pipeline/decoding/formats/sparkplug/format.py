@@ -4,12 +4,12 @@ from collections.abc import Collection, Container
 
 import pyarrow as pa
 
-from orderwire.persistence.sparkplug import REORDER_S
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.formats.fixed import Expanded, FixedColumns
 from orderwire.pipeline.decoding.formats.sparkplug.rows import METRIC, MetricRows
 from orderwire.pipeline.decoding.formats.sparkplug.store import read_lifecycle, read_shared
 from orderwire.pipeline.log.client import TopicClient
-from orderwire.tabular.locations import Location
+from orderwire.records.sparkplug import REORDER_S
 
 
 class Sparkplug(FixedColumns):

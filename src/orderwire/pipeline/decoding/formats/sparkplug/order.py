@@ -7,8 +7,8 @@ millisecond by `seq`. The bridge sees all of a node's numbers, so its verdict li
 
 from typing import Protocol
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.sparkplug import CLOCK_STEP_MS, MODULUS, NEAR, SparkplugOrder
+from orderwire.base import NS_PER_MS
+from orderwire.records.sparkplug import CLOCK_STEP_MS, MODULUS, NEAR, SparkplugOrder
 
 WINDOW_NS = CLOCK_STEP_MS * NS_PER_MS
 """Messages that arrive further apart were sent in that order."""

@@ -11,7 +11,7 @@ from google.protobuf import descriptor_pb2
 from google.protobuf.message import DecodeError, Message
 
 from orderwire.pipeline.decoding.values import UndecodableError
-from orderwire.schemas.protobuf import message_class
+from orderwire.records.schemas.protobuf import message_class
 
 INFLATED_BYTES_MAX = 64 << 20
 _COMPRESSED = "SPBV1.0_COMPRESSED"

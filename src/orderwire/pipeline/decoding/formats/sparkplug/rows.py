@@ -11,9 +11,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel.names import decode
-from orderwire.kernel.parsing import UNREADABLE
-from orderwire.persistence.names import split_key
+from orderwire.base.names import decode
+from orderwire.base.parsing import UNREADABLE
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.formats.fixed import Expanded
 from orderwire.pipeline.decoding.formats.sparkplug.births import (
@@ -36,7 +35,8 @@ from orderwire.pipeline.decoding.formats.sparkplug.payloads import (
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.source_columns import Sourced
 from orderwire.pipeline.decoding.values import UndecodableError
-from orderwire.schemas import json_text
+from orderwire.records.names import split_key
+from orderwire.records.schemas import json_text
 
 _STRING, _LONG, _BOOLEAN, _TIME = map(Kind, ("string", "long", "boolean", "timestamp"))
 _UINT64 = Kind("decimal", digits=(20, 0))

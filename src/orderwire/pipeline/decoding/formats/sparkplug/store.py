@@ -17,8 +17,8 @@ from typing import TypeVar
 
 import msgspec
 
-from orderwire.kernel.parsing import UNREADABLE
-from orderwire.persistence.names import kafka_name, split_key, topic_name
+from orderwire.base.parsing import UNREADABLE
+from orderwire.base.tabular.locations import Location, put
 from orderwire.pipeline.decoding.formats.sparkplug.births import (
     LIFECYCLE,
     BirthHistory,
@@ -32,7 +32,7 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.log.client import ReadLimits, TopicClient
 from orderwire.pipeline.log.names import TopicCatalog
 from orderwire.pipeline.log.offsets import OffsetRange, refuse_unanswered
-from orderwire.tabular.locations import Location, put
+from orderwire.records.names import kafka_name, split_key, topic_name
 
 FOLDER = "_sparkplug"
 EVENTS_MAX = 100_000

@@ -7,7 +7,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence import bridged
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.formats.fixed import Expanded
 from orderwire.pipeline.decoding.formats.tags.bulk import Leaves
@@ -17,6 +16,7 @@ from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.topics import spelt_topics
 from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark
 from orderwire.pipeline.decoding.source_columns import Sourced, has_replay_mark, recorded_times
+from orderwire.records import bridged
 
 _ATTRIBUTES = {
     "tag": pa.string(),

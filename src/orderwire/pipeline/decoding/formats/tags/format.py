@@ -8,8 +8,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from orderwire.persistence.names import topic_name
-from orderwire.persistence.records import SCHEMA_HEADER
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.formats.base import DecodedRows
 from orderwire.pipeline.decoding.formats.by_schema import value_groups
 from orderwire.pipeline.decoding.formats.fixed import Expanded, FixedColumns
@@ -33,7 +32,8 @@ from orderwire.pipeline.decoding.notes import NoteKind, Remark
 from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.log.client import TopicClient
-from orderwire.tabular.locations import Location
+from orderwire.records.names import topic_name
+from orderwire.records.records import SCHEMA_HEADER
 
 
 @dataclass(kw_only=True)

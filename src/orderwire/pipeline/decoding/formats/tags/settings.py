@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import NamedTuple, Self
 
-from orderwire.kernel.names import topic_name
+from orderwire.base.names import topic_name
 from orderwire.pipeline.decoding.formats.tags.paths import member
 from orderwire.pipeline.decoding.formats.tags.values import GOOD
 from orderwire.pipeline.decoding.kinds import Notation

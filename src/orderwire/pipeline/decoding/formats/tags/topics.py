@@ -3,10 +3,10 @@
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel.names import decode, topic_name
-from orderwire.persistence.bridged import full_name_headers
+from orderwire.base.names import decode, topic_name
 from orderwire.pipeline.decoding.name_columns import header_arrays, name_columns
 from orderwire.pipeline.log.order_columns import order_columns
+from orderwire.records.bridged import full_name_headers
 
 FULL_NAME_BYTES_MAX = 1_024
 """A longer name stays shortened, because each row repeats it."""

@@ -11,8 +11,8 @@ from orderwire.pipeline.decoding.formats.tags.documents import LimitError, Numer
 from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
 from orderwire.pipeline.decoding.time_fields import SECOND, is_plausible
 from orderwire.pipeline.decoding.values import UndecodableError, parse
-from orderwire.schemas import Schema, SchemaError, jsonable
-from orderwire.schemas.fields import Fit
+from orderwire.records.schemas import Schema, SchemaError, jsonable
+from orderwire.records.schemas.fields import Fit
 
 UNDECODED = "(payload)"
 """The tag of a binary payload that the message's other readings do not hold completely."""

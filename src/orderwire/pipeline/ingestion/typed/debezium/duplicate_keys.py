@@ -19,13 +19,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.formats.debezium.marks import CHANGE, START_AGAIN
 from orderwire.pipeline.decoding.kinds import KEY_JSON
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.typed.debezium.key_columns import rows_of
 from orderwire.pipeline.ingestion.typed.rewrites import StoredFile
 from orderwire.pipeline.storage.parts import PartWriter, file_batches
-from orderwire.tabular.locations import Location
 
 _KEY = pc.coalesce(*(pc.field(name).cast(pa.large_binary()) for name in (KEY_JSON.name, "_key")))
 _COLUMNS = {

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 import msgspec
 import pyarrow.compute as pc
 
+from orderwire.base.tabular.locations import Location, locate
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.formats.base import PayloadFormat
 from orderwire.pipeline.decoding.formats.by_schema import BySchema
@@ -32,7 +33,6 @@ from orderwire.pipeline.ingestion.typed.target import TargetTable
 from orderwire.pipeline.ingestion.typed.task import Decoded, DecodeTask
 from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.parts import dataset
-from orderwire.tabular.locations import Location, locate
 
 _LOG = logging.getLogger(__name__)
 FOLDER = "_debezium/moved-1"

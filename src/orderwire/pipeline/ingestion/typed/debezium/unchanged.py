@@ -18,6 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
+from orderwire.base.tabular.locations import Location, locate, open_input, put
 from orderwire.pipeline.decoding.formats.debezium.marks import (
     CHANGE,
     INEXACT,
@@ -38,7 +39,6 @@ from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS
 from orderwire.pipeline.log.arrow import sliced
 from orderwire.pipeline.storage.encodings import COMPRESSION
 from orderwire.pipeline.storage.parts import PartitionWriter, PartWriter, dataset, file_batches
-from orderwire.tabular.locations import Location, locate, open_input, put
 
 SMALL_BYTES = 256
 """A smaller array is taken to be stored in its row, so that every update logs it."""

@@ -20,6 +20,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.typed.latest.index import ComparisonTask
 from orderwire.pipeline.ingestion.typed.latest.ranking import CANDIDATES, Ranking
@@ -32,7 +33,6 @@ from orderwire.pipeline.log import offsets
 from orderwire.pipeline.log.offsets import OffsetRange, Offsets, Watermarks
 from orderwire.pipeline.storage.lake_files import reported_files
 from orderwire.pipeline.storage.parts import dataset
-from orderwire.tabular.locations import Location
 
 _LOG = logging.getLogger(__name__)
 OPEN_ROWS = 100_000

@@ -8,10 +8,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.base.tabular.arrays import integers
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.journal.key_order import INDEX, RANK
 from orderwire.pipeline.storage.parts import UPSERT_FILE_ROWS, PartWriter, dataset, searched
-from orderwire.tabular.arrays import integers
-from orderwire.tabular.locations import Location
 
 FILE_ROWS = UPSERT_FILE_ROWS // 4
 """Smaller files of the index are merged."""

@@ -10,11 +10,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.persistence.entries import Entry, MergeLimits, ReadState
-from orderwire.persistence.merge import Merge
-from orderwire.persistence.records import Cause, StreamSpread
+from orderwire.base.tabular.arrays import I64, integers, whole
 from orderwire.pipeline.log.generations import changes, running_max
-from orderwire.tabular.arrays import I64, integers, whole
+from orderwire.records.entries import Entry, MergeLimits, ReadState
+from orderwire.records.merge import Merge
+from orderwire.records.records import Cause, StreamSpread
 
 _QUEUED_ROWS = 100_000
 """Divided among the partitions."""

@@ -13,10 +13,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.kernel import NS_PER_MS
-from orderwire.persistence.bridged import SUPERSEDED
-from orderwire.persistence.past import STREAMS_MAX
-from orderwire.persistence.records import HEADER
+from orderwire.base import NS_PER_MS
+from orderwire.base.tabular.arrays import I64, integers, whole
+from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.encodings.keys import KEY_COLUMNS, identities
 from orderwire.pipeline.decoding.kinds import RECORD_METADATA
 from orderwire.pipeline.decoding.name_columns import header_arrays
@@ -27,8 +26,9 @@ from orderwire.pipeline.journal.key_order import INDEX, RANK, WINDOW, KeyOrder
 from orderwire.pipeline.log.order_columns import order_columns
 from orderwire.pipeline.log.trimmed_headers import REST
 from orderwire.pipeline.storage.parts import UPSERT_FILE_ROWS, PartWriter, dataset, file_batches
-from orderwire.tabular.arrays import I64, integers, whole
-from orderwire.tabular.locations import Location
+from orderwire.records.bridged import SUPERSEDED
+from orderwire.records.past import STREAMS_MAX
+from orderwire.records.records import HEADER
 
 CANDIDATES = INDEX.append(pa.field("row", pa.int64()))
 """`row` counts through the staged files. It is -1 for a record of an earlier batch."""

@@ -1,0 +1,1 @@
+"""Generates `orderwire.kafka.generated` from Apache Kafka's message definitions."""

@@ -1,1 +1,0 @@
-"""The asyncio runtime: sockets, timers, files and processes that drive the protocol cores."""

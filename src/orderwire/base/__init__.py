@@ -1,0 +1,97 @@
+"""Base types and utilities: ids, time, effects and errors. Imports no other Orderwire package."""
+
+from orderwire.base.chance import stream
+from orderwire.base.core import Core
+from orderwire.base.effects import Broadcast, Effect, Effects, Indicate, Send, Via
+from orderwire.base.errors import (
+    BufferFullError,
+    ClosedError,
+    ForeignRecordError,
+    LocalProtocolError,
+    MembershipLostError,
+    MessagesDroppedError,
+    MessageTooLargeError,
+    MissingSamplesError,
+    OrderwireError,
+    PayloadTypeError,
+    PermissionDeniedError,
+    PersistenceError,
+    ReaderStoppedError,
+    RemoteProtocolError,
+    SpoolFullError,
+    UnknownOrderError,
+)
+from orderwire.base.ids import (
+    GROUP_SIZE_MAX,
+    Destinations,
+    ProcessId,
+    destinations,
+    members_of,
+)
+from orderwire.base.inputs import (
+    Input,
+    InputsHeader,
+    Received,
+    Submitted,
+    Woken,
+    read_inputs,
+    submitted,
+    write_input,
+)
+from orderwire.base.parsing import UNREADABLE, parsed
+from orderwire.base.probes import probe
+from orderwire.base.time import NS_PER_MS, NS_PER_S, NS_PER_US, Instant, exact_ns, ms, us
+from orderwire.base.wire import read_varint, varint_bytes, write_varint
+
+__all__ = [
+    "GROUP_SIZE_MAX",
+    "NS_PER_MS",
+    "NS_PER_S",
+    "NS_PER_US",
+    "UNREADABLE",
+    "Broadcast",
+    "BufferFullError",
+    "ClosedError",
+    "Core",
+    "Destinations",
+    "Effect",
+    "Effects",
+    "ForeignRecordError",
+    "Indicate",
+    "Input",
+    "InputsHeader",
+    "Instant",
+    "LocalProtocolError",
+    "MembershipLostError",
+    "MessageTooLargeError",
+    "MessagesDroppedError",
+    "MissingSamplesError",
+    "OrderwireError",
+    "PayloadTypeError",
+    "PermissionDeniedError",
+    "PersistenceError",
+    "ProcessId",
+    "ReaderStoppedError",
+    "Received",
+    "RemoteProtocolError",
+    "Send",
+    "SpoolFullError",
+    "Submitted",
+    "UnknownOrderError",
+    "Via",
+    "Woken",
+    "destinations",
+    "exact_ns",
+    "members_of",
+    "ms",
+    "parsed",
+    "probe",
+    "read_inputs",
+    "read_varint",
+    "stream",
+    "submitted",
+    "us",
+    "varint_bytes",
+    "write_input",
+    "write_varint",
+]

@@ -1,1 +1,0 @@
-"""Adapters between Orderwire's topics and those of other systems."""

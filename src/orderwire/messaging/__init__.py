@@ -1,0 +1,1 @@
+"""Publish/subscribe: the participant, with a folder for each of its features."""

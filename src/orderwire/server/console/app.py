@@ -1,0 +1,405 @@
+"""The console's routes. All are GET, and none changes the system."""
+
+import asyncio
+import importlib.util
+import re
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+
+import msgspec
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import FileResponse, Response
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+
+from orderwire.base import LocalProtocolError, OrderwireError
+from orderwire.base.caches import trim
+from orderwire.messaging.discovery.domain_settings import DomainSettings
+from orderwire.net.monitoring.families import Family
+from orderwire.records.schema_topic import LogSchemas
+from orderwire.records.schemas import Schema, SchemaError
+from orderwire.server.console.causality import CauseSearch, read_causality
+from orderwire.server.console.client import ConsoleBrokers
+from orderwire.server.console.cluster import ClusterOverview, read_settings
+from orderwire.server.console.fleet.lakes import Lakes, lake_families
+from orderwire.server.console.fleet.metrics import fleet_families
+from orderwire.server.console.fleet.watch import FleetWatch
+from orderwire.server.console.following import FollowRequest, MessagePoller
+from orderwire.server.console.gauges.selection import GaugeSelection
+from orderwire.server.console.gauges.watch import Gauges
+from orderwire.server.console.log import NoSuchTopicError
+from orderwire.server.console.logins import Logins
+from orderwire.server.console.messages import MessageSelection, read_page, read_value
+from orderwire.server.console.participants import Participants
+from orderwire.server.console.polling import (
+    METRICS_POLL_S,
+    PolledSource,
+    Poller,
+    PollResult,
+    Row,
+    UnavailableError,
+)
+from orderwire.server.console.rows import Headers, SchemaOf
+from orderwire.server.console.series import Charted, read_series
+from orderwire.server.console.tables.routes import TableRoutes
+
+if TYPE_CHECKING:
+    from orderwire.server.console.audits import HistoryAudit, TraceAudit
+
+STATIC = Path(__file__).with_name("static")
+AUDITS_MAX = 4
+"""Audit results that are kept in memory."""
+READERS_MAX = 4
+"""Message requests that are served at a time."""
+_FROM_BROKERS: dict[str, Callable[[ConsoleBrokers], PolledSource]] = {
+    "cluster": ClusterOverview,
+    "fleet": FleetWatch,
+}
+
+T = TypeVar("T")
+Q = TypeVar("Q")
+_Index = Annotated[int, msgspec.Meta(ge=0, lt=2**31)]
+
+
+class ConsoleSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What the console shows, and to which users."""
+
+    discovery: DomainSettings
+    members: Mapping[str, str] = {}
+    """Addresses by name, instead of discovery."""
+    brokers: str | None = None
+    client_config: Mapping[str, str] = {}
+    """With SASL but no `sasl.username`, each user's login is passed to the brokers."""
+    audits: tuple[str, ...] = ()
+    """The only files that a browser can have audited."""
+    users: Mapping[str, str] = {}
+    follow: tuple[tuple[str | None, str], ...] = ()
+    """Pairs of a user, or None for all, and a pattern whose live samples the user may see. If
+    there are none, all users see all samples, unless the participants require certificates."""
+    lakes: tuple[str, ...] = ()
+    """The only folders or S3 URLs whose tables a browser can query."""
+    table_users: tuple[str, ...] = ()
+    """The users who may see those tables, or `*`. If there are none, all may, unless logins are
+    passed to the brokers, whose ACLs the tables would bypass."""
+
+
+class _Page(msgspec.Struct, kw_only=True):
+    page: _Index = 0
+    size: Annotated[int, msgspec.Meta(ge=1, le=1_000)] = 25
+
+
+class _TableQuery(_Page, kw_only=True):
+    q: str = ""
+    sort: str = ""
+    """A column, descending if it starts with a minus."""
+    problems: bool = False
+    topic: str | None = None
+    group: str | None = None
+    participant: str | None = None
+    source: str | None = None
+
+
+class _AuditQuery(_Page, kw_only=True):
+    source: str
+    """One of `ConsoleSettings.audits`, or else a topic."""
+    again: bool = False
+    run: str = ""
+    check: str = ""
+    index: _Index = 0
+
+
+class _KafkaTopic(msgspec.Struct):
+    topic: Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9._-]{1,249}$")]
+
+
+def _json(content: Any, status: int = 200) -> Response:
+    return Response(msgspec.json.encode(content), status, media_type="application/json")
+
+
+def _failure(_: Request, error: Exception) -> Response:
+    if isinstance(error, HTTPException):
+        return _json({"error": error.detail}, error.status_code)
+    if isinstance(error, NoSuchTopicError):
+        return _json({"error": str(error), "unknown_topic": True}, 400)
+    return _json(
+        {"error": str(error)}, 503 if isinstance(error, UnavailableError | OSError) else 400
+    )
+
+
+def _parse(values: Mapping[str, str], kind: type[T]) -> T:
+    try:
+        return msgspec.convert(dict(values), kind, strict=False)
+    except msgspec.ValidationError as error:
+        raise LocalProtocolError(f"invalid request: {error}") from None
+
+
+def _contains(value: object, text: str) -> bool:
+    if isinstance(value, str):
+        return text in value.casefold()
+    parts = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    return any(_contains(part, text) for part in parts)
+
+
+def _select(rows: list[Row], query: _TableQuery) -> Row:
+    for column in ("topic", "group", "participant", "source"):
+        if (wanted := getattr(query, column)) is not None:
+            rows = [row for row in rows if row.get(column) == wanted]
+    if query.problems:
+        rows = [row for row in rows if row.get("problem")]
+    if text := query.q.strip().casefold():
+        rows = [row for row in rows if _contains(row, text)]
+    if column := query.sort.removeprefix("-"):
+        known = [row for row in rows if isinstance(row.get(column), str | int | float)]
+        known.sort(key=lambda row: row[column], reverse=column != query.sort)
+        rows = known + [row for row in rows if not isinstance(row.get(column), str | int | float)]
+    page = min(query.page, max(0, len(rows) - 1) // query.size)
+    return {"rows": rows[page * query.size :][: query.size], "total": len(rows), "page": page}
+
+
+def _plotly() -> Path:
+    """Locate plotly.js in its Python package, which is slow to import."""
+    spec = importlib.util.find_spec("plotly")
+    if spec is None or spec.origin is None:
+        raise ModuleNotFoundError(name="plotly")
+    return Path(spec.origin).with_name("package_data") / "plotly.min.js"
+
+
+def _without_map_styles(plotly: Path) -> bytes:
+    """Read plotly.js, and disable the inline style sheet that it adds for maps.
+
+    The console draws no maps, and its Content Security Policy forbids inline styles.
+    """
+    return re.sub(
+        rb'if\(!document\.getElementById\("[0-9a-f]{64}"\)\)', b"if(0)", plotly.read_bytes()
+    )
+
+
+class Console:
+    """The ASGI application `app`, and the connections behind it."""
+
+    def __init__(self, settings: ConsoleSettings) -> None:
+        self._settings = settings
+        self._participants = Poller(Participants(settings.discovery, settings.members))
+        self._follower = MessagePoller(settings.discovery, settings.members)
+        self._schemas: dict[str | None, dict[str, Schema]] = {}
+        self._pollers: dict[tuple[str, str | None], Poller] = {}
+        """By source and principal."""
+        self._gauges: Gauges | None = None
+        self._audits: dict[tuple[str | None, str], TraceAudit | HistoryAudit] = {}
+        self._logins = Logins(
+            settings.users,
+            settings.table_users,
+            settings.client_config,
+            settings.brokers,
+            settings.discovery.address,
+        )
+        self._reading = ThreadPoolExecutor(READERS_MAX)
+        self._auditing = ThreadPoolExecutor(1)  # Matplotlib's settings are global
+        self._tables = TableRoutes(settings.lakes, self._logins.may_see_tables)
+        self._lakes = Poller(Lakes(settings.lakes))
+        self._no_lakes = Poller(Lakes(()))
+        plotly = _plotly()
+        cached = {"Cache-Control": "private, max-age=3600"}
+        self.app = Starlette(
+            routes=[
+                Route("/", lambda _: FileResponse(STATIC / "index.html")),
+                Route(
+                    "/plotly.js",
+                    lambda _: Response(
+                        _without_map_styles(plotly), headers=cached, media_type="text/javascript"
+                    ),
+                ),
+                Mount("/static", StaticFiles(directory=STATIC)),
+                Route("/api/messages", self._messages),
+                Route("/api/messages/value", self._value),
+                Route("/api/messages/series", self._series),
+                Route("/api/messages/live", self._live),
+                Route("/api/messages/causality", self._causality),
+                Route("/api/cluster/settings", self._topic_settings),
+                Route("/api/tables", self._lake_tables),
+                Route("/api/tables/csv", self._tables.download),
+                Route("/api/tables/{reader}", self._lake_table),
+                Route("/api/audit/sources", lambda _: _json(settings.audits)),
+                Route("/api/audit", self._audit),
+                Route("/api/audit/violations", self._violations),
+                Route("/api/audit/diagram", self._diagram),
+                Route("/api/{source}", self._summary),
+                Route("/api/{source}/{table}", self._table),
+            ],
+            exception_handlers=dict.fromkeys((HTTPException, OrderwireError, OSError), _failure),
+        )
+
+    async def close(self) -> None:
+        """Leave discovery and disconnect from the brokers."""
+        for pool in (self._reading, self._auditing):
+            pool.shutdown(wait=False, cancel_futures=True)
+        self._tables.close()
+        if self._gauges is not None:
+            self._gauges.stop()
+        pollers = self._participants, self._lakes, self._no_lakes, *self._pollers.values()
+        await asyncio.gather(self._follower.close(), *(each.close() for each in pollers))
+
+    def watch_fleet(self, user: str | None) -> Callable[[], list[Family]]:
+        """Internal: keep reading the fleet's state as this user, and return its metrics' probe."""
+        poller = self._poller("fleet", user)
+        poller.keep_polling(METRICS_POLL_S)
+        self._lakes.keep_polling()
+
+        def families() -> list[Family]:
+            poller.refresh()  # for the next scrape
+            return [*fleet_families(poller.snapshot), *lake_families(self._lakes.snapshot)]
+
+        return families
+
+    def watch_gauges(
+        self, user: str | None, selection: GaugeSelection, series_max: int, path: Path | None
+    ) -> Callable[[], list[Family]]:
+        """Internal: like `watch_fleet`, for the latest values of the selected fields."""
+        self._gauges = Gauges(self._logins.brokers(user), selection, series_max, path)
+        self._pollers["gauges", user] = poller = Poller(self._gauges)
+        poller.keep_polling()
+        return self._gauges.families
+
+    async def is_revoked(self, user: str) -> bool:
+        """Internal: whether logins are passed to the brokers, and these refuse this user's."""
+        return await self._logins.is_revoked(user)
+
+    def _poller(self, source: str, user: str | None) -> Poller:
+        if source == "live":
+            return self._participants
+        if source == "lakes":
+            return self._lakes if self._logins.may_see_tables(user) else self._no_lakes
+        if source not in _FROM_BROKERS:
+            raise HTTPException(404)
+        key = source, self._logins.principal(user)
+        if key not in self._pollers:
+            self._pollers[key] = Poller(_FROM_BROKERS[source](self._logins.brokers(user)))
+        return self._pollers[key]
+
+    async def _snapshot(self, request: Request) -> PollResult:
+        return await self._poller(request.path_params["source"], request.user).latest()
+
+    async def _summary(self, request: Request) -> Response:
+        return _json((await self._snapshot(request)).summary)
+
+    async def _table(self, request: Request) -> Response:
+        query = _parse(request.query_params, _TableQuery)
+        rows = (await self._snapshot(request)).tables.get(request.path_params["table"])
+        if rows is None:
+            raise HTTPException(404)
+        return _json(await asyncio.to_thread(_select, rows, query))
+
+    async def _read(self, request: Request, read: Callable[[Row, MessageSelection], T]) -> T:
+        selection = _parse(request.query_params, MessageSelection)
+        settings = await self._logins.brokers(request.user).settings()
+        return await asyncio.wrap_future(self._reading.submit(read, settings, selection))
+
+    async def _decoded(
+        self, request: Request, kind: type[Q], read: Callable[[Row, Q, SchemaOf], Row]
+    ) -> Response:
+        query = _parse(request.query_params, kind)
+        settings = await self._logins.brokers(request.user).settings()
+        schemas = LogSchemas(settings)
+        schemas.known = self._schemas.setdefault(self._logins.principal(request.user), {})
+        failed = False
+
+        def schema_of(headers: Headers) -> Schema | None:
+            nonlocal failed
+            try:
+                return None if failed else schemas.of(headers)
+            except SchemaError:  # the values are then shown undecoded
+                failed = True
+                return None
+
+        return _json(
+            await asyncio.wrap_future(self._reading.submit(read, settings, query, schema_of))
+        )
+
+    async def _messages(self, request: Request) -> Response:
+        return await self._decoded(request, MessageSelection, read_page)
+
+    async def _series(self, request: Request) -> Response:
+        return await self._decoded(request, Charted, read_series)
+
+    async def _causality(self, request: Request) -> Response:
+        return await self._decoded(request, CauseSearch, read_causality)
+
+    async def _topic_settings(self, request: Request) -> Response:
+        return _json(await self._read(request, read_settings))
+
+    async def _live(self, request: Request) -> Response:
+        settings = self._settings
+        granted = tuple(text for user, text in settings.follow if user in (None, request.user))
+        if not settings.follow and settings.discovery.credentials is None:
+            granted = ("**",)
+        return _json(
+            await self._follower.read(_parse(request.query_params, FollowRequest), granted)
+        )
+
+    async def _value(self, request: Request) -> Response:
+        return Response(
+            await self._read(request, read_value),
+            headers={"Content-Disposition": "attachment"},
+            media_type="application/octet-stream",
+        )
+
+    async def _lake_tables(self, request: Request) -> Response:
+        return _json(await self._tables.listing(request))
+
+    async def _lake_table(self, request: Request) -> Response:
+        return _json(await self._tables.read(request))
+
+    async def _audited(
+        self, request: Request, use: Callable[["TraceAudit | HistoryAudit", _AuditQuery], T]
+    ) -> T:
+        query = _parse(request.query_params, _AuditQuery)
+        client = None
+        if query.source not in self._settings.audits:
+            _parse({"topic": query.source}, _KafkaTopic)
+            client = await self._logins.brokers(request.user).settings()
+        result = partial(self._result, self._logins.principal(request.user), query, client)
+        return await asyncio.wrap_future(self._auditing.submit(lambda: use(result(), query)))
+
+    def _result(
+        self, user: str | None, query: _AuditQuery, client: Row | None
+    ) -> "TraceAudit | HistoryAudit":
+        from orderwire.pipeline.analysis.named_source import NamedTopic, named_source
+        from orderwire.server.console.audits import run_audit
+
+        result = self._audits.pop((user, query.source), None)
+        if result is None or query.again:
+            if client is None:
+                result = run_audit(named_source(query.source, self._settings.client_config))
+            else:
+                more = {key: value for key, value in client.items() if isinstance(value, str)}
+                result = run_audit(NamedTopic(query.source, more.pop("bootstrap.servers"), more))
+        self._audits[user, query.source] = result
+        trim(self._audits, AUDITS_MAX)
+        return result
+
+    async def _audit(self, request: Request) -> Response:
+        return _json(await self._audited(request, lambda result, _: result.summary))
+
+    async def _violations(self, request: Request) -> Response:
+        def page(result: "TraceAudit | HistoryAudit", query: _AuditQuery) -> Row:
+            start = query.page * query.size
+            rows, total = result.violations(query.run, query.check, start, query.size)
+            return {"rows": rows, "total": total, "page": query.page}
+
+        return _json(await self._audited(request, page))
+
+    async def _diagram(self, request: Request) -> Response:
+        svg = await self._audited(
+            request, lambda result, q: result.diagram(q.run, q.check, q.index)
+        )
+        if svg is None:
+            raise HTTPException(404, "the trace does not hold the events of this violation")
+        policy = {
+            "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; sandbox"
+        }
+        return Response(svg, headers=policy, media_type="image/svg+xml")

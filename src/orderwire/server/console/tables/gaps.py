@@ -1,0 +1,140 @@
+"""The gaps that `orderwire lake gaps` reports, for one view of one table."""
+
+from collections.abc import Iterable, Sequence
+from itertools import chain
+from math import inf
+
+from msgspec.structs import replace
+
+from orderwire.base import NS_PER_MS
+from orderwire.base.intervals import Interval, union
+from orderwire.base.names import decode, topic_name
+from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
+from orderwire.pipeline.account.filters import select
+from orderwire.pipeline.account.lakes import combined, ingests_of, table_report
+from orderwire.pipeline.account.report import GapReport
+from orderwire.pipeline.account.startups import with_summed_startups
+from orderwire.pipeline.account.unchecked import fleet_tables
+from orderwire.pipeline.errors import PipelineError
+from orderwire.records.status.gaps import Gap
+from orderwire.server.console.polling import Row
+from orderwire.server.console.tables.scans import Scanner
+from orderwire.server.console.tables.schema import is_topic_column
+from orderwire.server.console.tables.selection import related_topics, selection_of
+from orderwire.server.console.tables.view import TIME_US_MAX, View
+
+LISTED_MAX = 100
+"""The newest gaps are listed. All are shaded, except start-ups."""
+STARTUPS_LISTED_MAX = 10
+SHADES_MAX = 500
+_TOPICS_MAX = 1_000
+_NEVER_US = 2**62
+_HARMLESS = ("duplicate", "startup")
+"""The gaps that hide no change of a value."""
+
+
+def read_gaps(table: Scanner, view: View) -> Row:
+    """Return the gaps that may concern the view, and the time ranges to shade."""
+    report = explained(_report(table), EXPLANATIONS.load(table.lake).values())
+    chosen = _concerning(report, table, view, view.start)
+    tags = [source.view for source in selection_of(table, view).sources] if view.tag else []
+    newest = sorted(chosen.gaps, key=lambda gap: gap.bounds[::-1], reverse=True)
+    newest = with_summed_startups(newest, STARTUPS_LISTED_MAX)
+    listed = newest[:LISTED_MAX]
+    if table.has_tags:
+        listed = [replace(gap, topic=decode(gap.topic)) for gap in listed]
+    return {
+        "has_account": bool(report.coverage or report.gaps),
+        "warnings": report.warnings,
+        "assumptions": sorted({each.text for each in chosen.assumptions}),
+        "total": len(newest),
+        "gaps": list(map(_row, listed)),
+        "shades": _shades(newest, view),
+        "tag_shades": [_shades(_concerning(report, table, it, it.start).gaps, it) for it in tags],
+    }
+
+
+def unknown_times(table: Scanner, views: Sequence[View], now_ns: int) -> list[list[Interval]]:
+    """Return for each view the microseconds in which the table may lack one of its readings.
+
+    They include the future, and the time since an ingest last worked on the table.
+    """
+    try:
+        report = _report(table)
+    except PipelineError:  # `read_gaps` gives the reason
+        return [[(0, _NEVER_US)] for _ in views]
+    known_us = now_ns // 1_000
+    if report.as_of_ns is not None:
+        newest = (file.last_us for file in table.files if file.last_us < TIME_US_MAX)
+        known_us = min(known_us, max(report.as_of_ns // 1_000, next(newest, 0)))
+    found = []
+    for view in views:
+        gaps = _concerning(report, table, view, start_ms=0).gaps
+        intervals = [_interval_us(gap) for gap in gaps if gap.state not in _HARMLESS]
+        found.append(union([*intervals, (known_us, _NEVER_US)]))
+    return found
+
+
+def _interval_us(gap: Gap) -> Interval:
+    return (gap.start_ns or 0) // 1_000, _NEVER_US if gap.end_ns is None else gap.end_ns // 1_000
+
+
+def _concerning(report: GapReport, table: Scanner, view: View, start_ms: int) -> GapReport:
+    """Keep what may concern the view's tags or devices, from this time to the view's end."""
+    by = table.grouping(view)
+    topics = [topic_name(each) for topic in view.topic for each in chain(*related_topics(topic))]
+    # The account may know a Kafka topic under another name. Its gaps must then not be hidden.
+    if is_topic_column(by) and all(select(report, topics=name).coverage for name in view.device):
+        topics += view.device
+    return select(
+        report,
+        topics=topics,
+        sources=view.device if by == "_robot" else (),
+        start_ns=start_ms * NS_PER_MS,
+        end_ns=view.end * NS_PER_MS - 1,
+    )
+
+
+def _report(table: Scanner) -> GapReport:
+    """Return the table's own account, or else its topics' part of the account of a fleet."""
+    ingests = list(ingests_of(table.lake))
+    own = [(home, name) for home, name in ingests if home is table.lake and name == table.name]
+    report = combined([table_report(*each) for each in own])
+    if report.coverage or report.gaps or not {"_topic_name", "_robot"} <= table.groupings.keys():
+        return report
+    if table.name not in fleet_tables(table.lake):
+        return report
+    fleet = combined([table_report(*each) for each in ingests if each[0] is not table.lake])
+    if not (fleet.coverage or fleet.gaps):
+        return report
+    names = table.distinct(["_topic_name", "_robot"], View(lake="", table=table.name), _TOPICS_MAX)
+    # Without its prefix, a topic also selects the gaps of robots that have no row yet.
+    topics = {name.removeprefix(f"{robot}/") if robot else name for name, robot in names}
+    return select(fleet, topics=topics if len(names) < _TOPICS_MAX else ())
+
+
+def _row(gap: Gap) -> Row:
+    start_ms, end_ms = (
+        None if at is None else at // NS_PER_MS for at in (gap.start_ns, gap.end_ns)
+    )
+    fields = {name: getattr(gap, name) for name in ("source", "topic", "state", "count", "reason")}
+    return fields | {
+        "start_ms": start_ms,
+        "end_ms": end_ms,
+        "is_lower_bound": gap.is_lower_bound,
+        "explanation": gap.explanation and gap.explanation.reason,
+    }
+
+
+def _shades(gaps: Iterable[Gap], view: View) -> list[list[float]]:
+    """Clip the gaps to the view, and merge those that a chart could not draw apart."""
+    apart_ms = (view.end - view.start) / SHADES_MAX
+    shades: list[list[float]] = []
+    for start_ns, end_ns in sorted(gap.bounds for gap in gaps if gap.state != "startup"):
+        start = max(view.start, start_ns / NS_PER_MS)
+        end = min(view.end, end_ns / NS_PER_MS)
+        if start - (shades[-1][1] if shades else -inf) > apart_ms:
+            shades.append([start, end])
+        else:
+            shades[-1][1] = max(shades[-1][1], end)
+    return shades

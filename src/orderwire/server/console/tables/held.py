@@ -1,0 +1,175 @@
+"""The statistics per interval of a series whose value holds until its next reading.
+
+A gap may hide a reading, so a value holds only until the next gap starts. A reading within a gap
+holds for no time at all. Times are microseconds since 1970.
+"""
+
+from collections.abc import Sequence
+from typing import TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from orderwire.base.intervals import Interval
+from orderwire.server.console.polling import Row
+
+STATES_MAX = 32
+"""Further texts of a series count as one state."""
+GAP_END_TOLERANCE_US = 2_000_000
+"""Gaps have record times, so the reading that ends one often has a slightly earlier time itself."""
+_NO_STATE = -1
+
+_Integers: TypeAlias = npt.NDArray[np.int64]
+_Doubles: TypeAlias = npt.NDArray[np.float64]
+_States: TypeAlias = npt.NDArray[np.int8]
+
+
+class HeldSeries:
+    """Takes readings in the order of their times, and keeps only the last one."""
+
+    def __init__(self, start: int, end: int, interval: int, gaps: Sequence[Interval]) -> None:
+        """The gaps are disjoint and in order, and the last one never ends."""
+        self._start = start
+        self._end = end
+        self._interval = interval
+        self._slots = np.arange(start - start % interval, end, interval)
+        """The start of each interval. The arrays from `_min` to `_area` have the same order."""
+        self._gap_starts, gap_ends = np.array(gaps, np.int64).T
+        tolerances = np.minimum(GAP_END_TOLERANCE_US, (gap_ends - self._gap_starts) // 2)
+        self._gap_ends = gap_ends - tolerances
+        size = len(self._slots)
+        self._min = np.full(size, np.inf)
+        self._max = np.full(size, -np.inf)
+        self._count = np.zeros(size, np.int64)
+        self._sum = np.zeros(size)
+        self._held = np.zeros(size)
+        """The time for which a number has held."""
+        self._area = np.zeros(size)
+        """The sum of the numbers, each weighted by the share of the interval for which it held."""
+        self._states: list[str] = []
+        self._state_held = np.zeros((STATES_MAX + 1, size))
+        """By state and interval, the time held. The last row is for all texts beyond `_states`."""
+        self._state_count = np.zeros(STATES_MAX + 1, np.int64)
+        self._last = np.int64(0), np.float64(np.nan), np.int8(_NO_STATE)
+        """The time, number and state of the latest reading, which may still hold."""
+
+    @property
+    def carried_since(self) -> int:
+        """The earliest time of a reading that can still hold at the start."""
+        return int(self._gap_ends[self._gap_starts <= self._start].max(initial=0))
+
+    def add(self, times: _Integers, numbers: _Doubles, texts: pa.ChunkedArray | None) -> None:
+        """Add the next readings. They may precede the start."""
+        states = np.full(len(times), _NO_STATE, np.int8)
+        is_inside = times >= self._start
+        if texts is not None:
+            states = self._numbered(texts)
+            np.add.at(self._state_count, states[is_inside & (states != _NO_STATE)], 1)
+        counted = _where(is_inside & np.isfinite(numbers))
+        values = numbers[counted]
+        slots, firsts = self._widen(times[counted], values)
+        self._count[slots] += np.diff(firsts, append=len(values))
+        with np.errstate(over="ignore", invalid="ignore"):
+            self._sum[slots] += np.add.reduceat(values, firsts)
+        self._hold(times, numbers, states)
+
+    def finish(self) -> Row:
+        """Return the intervals with a number, and the time in each state.
+
+        An interval in which no number held has the plain mean of its readings.
+        """
+        self._hold(np.array([self._end]), np.array([np.nan]), np.array([_NO_STATE], np.int8))
+        with np.errstate(all="ignore"):
+            weighted = self._area / (self._held / self._interval)
+            means = np.where(self._held > 0, weighted, np.nan_to_num(self._sum) / self._count)
+        columns = {
+            "times_ms": self._slots // 1_000,
+            "min": self._min,
+            "mean": means.clip(self._min, self._max),  # rounding must not change a constant
+            "max": self._max,
+            "count": self._count,
+            "held_ms": self._held / 1_000,
+        }
+        has_number = self._min <= self._max
+        series = {name: values[has_number].tolist() for name, values in columns.items()}
+        return series | {"states": self._state_rows()}
+
+    def _hold(self, times: _Integers, numbers: _Doubles, states: _States) -> None:
+        """Account for the time from the previous reading to the last of these."""
+        time, number, state = self._last
+        times = np.append(time, times)
+        numbers = np.append(number, numbers)
+        states = np.append(state, states)
+        self._last = times[-1], numbers[-1], states[-1]
+        ends = np.minimum(times[1:], self._next_gaps(times[:-1]))
+        starts = times[:-1].clip(min=self._start)
+        numbers = numbers[:-1]
+        states = states[:-1]
+        # Where a value holds beyond its interval, each further interval gets a piece of its own.
+        edges = self._slots[1:][(times[0] < self._slots[1:]) & (self._slots[1:] < times[-1])]
+        before = np.searchsorted(times, edges) - 1
+        further_ends = np.minimum(ends[before], edges + self._interval)
+        self._add_pieces(edges, further_ends, numbers[before], states[before])
+        np.minimum.at(ends, before, edges)
+        self._add_pieces(starts, ends, numbers, states)
+
+    def _next_gaps(self, times: _Integers) -> _Integers:
+        """Return the start of the first gap that ends after each of these ascending times."""
+        counts = np.diff(np.searchsorted(times, self._gap_ends), prepend=0)
+        return np.asarray(self._gap_starts.repeat(counts))
+
+    def _add_pieces(
+        self, starts: _Integers, ends: _Integers, numbers: _Doubles, states: _States
+    ) -> None:
+        """Add ascending periods, each of which has one reading and lies in one interval."""
+        lengths = (ends - starts).astype(float)
+        has_length = lengths > 0
+        with_state = np.flatnonzero(has_length & (states != _NO_STATE))
+        slots = (starts[with_state] - self._slots[0]) // self._interval
+        np.add.at(self._state_held, (states[with_state], slots), lengths[with_state])
+        held = _where(has_length & np.isfinite(numbers))
+        numbers = numbers[held]
+        lengths = lengths[held]
+        slots, firsts = self._widen(starts[held], numbers)
+        self._held[slots] += np.add.reduceat(lengths, firsts)
+        with np.errstate(over="ignore"):
+            self._area[slots] += np.add.reduceat(numbers * (lengths / self._interval), firsts)
+
+    def _widen(self, times: _Integers, numbers: _Doubles) -> tuple[_Integers, _Integers]:
+        """Update the extremes. Return the intervals of these times, and the first index in each."""
+        firsts = np.searchsorted(times, self._slots)
+        slots = np.flatnonzero(np.diff(firsts, append=len(times)))
+        firsts = firsts[slots]
+        self._min[slots] = np.minimum(self._min[slots], np.minimum.reduceat(numbers, firsts))
+        self._max[slots] = np.maximum(self._max[slots], np.maximum.reduceat(numbers, firsts))
+        return slots, firsts
+
+    def _numbered(self, texts: pa.ChunkedArray) -> _States:
+        found = pc.unique(texts).drop_null()[:STATES_MAX].to_pylist()
+        self._states = list(dict.fromkeys(self._states + found))[:STATES_MAX]
+        indexes = pc.index_in(texts, pa.array(self._states, texts.type)).fill_null(STATES_MAX)
+        return np.asarray(pc.if_else(texts.is_null(), _NO_STATE, indexes), np.int8)
+
+    def _state_rows(self) -> list[Row]:
+        """Return a row for each state, the longest held first.
+
+        The state that represents all further texts has no text itself.
+        """
+        states = zip([*self._states, None], self._state_held, self._state_count, strict=False)
+        return [
+            {
+                "text": text,
+                "count": int(count),
+                "times_ms": (self._slots[held > 0] // 1_000).tolist(),
+                "held_ms": (held[held > 0] / 1_000).tolist(),
+            }
+            for text, held, count in sorted(states, key=lambda state: -state[1].sum())
+            if count or held.any()
+        ]
+
+
+def _where(mask: npt.NDArray[np.bool_]) -> slice | npt.NDArray[np.bool_]:
+    """Return an index that copies nothing if all values are selected."""
+    return slice(None) if mask.all() else mask

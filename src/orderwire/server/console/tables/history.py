@@ -1,0 +1,191 @@
+"""The series of a view's charts. Their memory does not depend on the number of rows."""
+
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import replace
+
+from orderwire.server.console.polling import Row
+from orderwire.server.console.tables.gaps import unknown_times
+from orderwire.server.console.tables.held import HeldSeries
+from orderwire.server.console.tables.scans import ORDER, Scanner
+from orderwire.server.console.tables.selection import ViewSelection, any_of, selection_of
+from orderwire.server.console.tables.view import View
+
+INTERVALS_MAX = 750
+EARLIER_ROWS_MAX = 50_000_000
+"""How far a wide table is searched for the value before a range. Unlike a tag table, it is not
+sorted by device, so a device without such a value would cost a scan of all rows."""
+_MINUTE = 60_000
+_HOUR = 3_600_000
+_DAY = 86_400_000
+_INTERVALS_MS = (
+    *(1, 2, 5, 10, 20, 50, 100, 200, 500),
+    *(count * unit for unit in (1_000, _MINUTE) for count in (1, 2, 5, 10, 15, 30)),
+    *(count * _HOUR for count in (1, 2, 3, 6, 12)),
+    *(count * _DAY for count in (1, 2, 7, 30, 365, 7_300)),
+)
+_LOOKBACKS_MS = (_HOUR, 2 * _DAY, 32 * _DAY)
+
+
+class _Key(NamedTuple):
+    """A series, by its indexes in a `ViewSelection`."""
+
+    source: int
+    number: int
+
+
+def read_history(table: Scanner, view: View) -> Row:
+    """Return a chart for each tag, or for each column with a series for each device."""
+    span_ms = view.end - view.start
+    interval_ms = next(each for each in _INTERVALS_MS if span_ms <= each * INTERVALS_MAX)
+    has_devices = table.grouping(view) not in (None, *view.column)
+    is_mixed = has_devices and not (view.tag or view.device)
+    rows, charts = (_mixed if is_mixed else _held)(table, view, interval_ms)
+    return {"interval_ms": interval_ms, "rows": rows, "charts": charts}
+
+
+def _held(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list[Row]]]:
+    selection = selection_of(table, view)
+    sources = range(len(selection.sources))
+    numbers = range(len(selection.numbers))
+    gaps = unknown_times(table, [source.view for source in selection.sources], time.time_ns())
+    series = {
+        _Key(source, number): HeldSeries(*view.range_us, interval_ms * 1_000, gaps[source])
+        for source in sources
+        for number in numbers
+    }
+    _add_earlier_readings(table, view, selection, series)
+    rows = 0
+    parts = table.in_order(*view.range_us, _columns(selection), [selection.condition])
+    for part in _read_ahead(parts):
+        rows += len(part)
+        for source in sources:
+            own = _rows_of(source, part)
+            for number in numbers:
+                _add(series[_Key(source, number)], number, own)
+    found = {key: each.finish() for key, each in series.items()}
+    if view.tag:
+        return rows, [[found[_Key(source, 0)]] for source in sources]
+    return rows, [[found[_Key(source, number)] for source in sources] for number in numbers]
+
+
+def _read_ahead(parts: Iterator[pa.Table]) -> Iterator[pa.Table]:
+    """Scan for the next part while the caller works on one."""
+    with ThreadPoolExecutor(1) as thread:
+        following = thread.submit(next, parts, None)
+        while (part := following.result()) is not None:
+            following = thread.submit(next, parts, None)
+            yield part
+
+
+def _columns(selection: ViewSelection) -> list[str]:
+    columns = [f"{each.condition} AS s{at}" for at, each in enumerate(selection.sources)]
+    columns += (f"{number} AS v{at}" for at, number in enumerate(selection.numbers))
+    return [*columns, f"{selection.state} AS state"] if selection.state else columns
+
+
+def _rows_of(source: int, rows: pa.Table) -> pa.Table:
+    """Return the times and values of one source."""
+    names = [name for name in rows.column_names if name.startswith(("micros", "v", "state"))]
+    return rows.select(names).filter(rows[f"s{source}"])
+
+
+def _add(series: HeldSeries, number: int, rows: pa.Table) -> bool:
+    """Give a series its readings among its source's rows, and return whether there were any."""
+    name = f"v{number}"
+    if rows[name].null_count:
+        rows = rows.filter(rows[name].is_valid())
+    if len(rows):
+        texts = rows["state"] if "state" in rows.column_names else None
+        series.add(rows["micros"].to_numpy(), rows[name].to_numpy(), texts)
+    return len(rows) > 0
+
+
+def _add_earlier_readings(
+    table: Scanner, view: View, selection: ViewSelection, series: dict[_Key, HeldSeries]
+) -> None:
+    """Give each series its last reading before the range, unless a gap lies between them."""
+    sources = ", ".join(f"s{at}" for at in range(len(selection.sources)))
+    for number, sql in enumerate(selection.numbers):
+        lacking = [key for key in series if key.number == number]
+        names = ["micros", "position", f"v{number}", *(["state"] if selection.state else [])]
+        last = ", ".join(f"arg_max_null({it}, (micros, position)) AS {it}" for it in names)
+        for start, end in _earlier_ranges(table, view):
+            if not (lacking := [key for key in lacking if series[key].carried_since < end]):
+                break
+            conditions = [any_of(selection.sources[key.source].condition for key in lacking)]
+            rows = table.rows(start, end, _columns(selection), [*conditions, f"{sql} IS NOT NULL"])
+            found = table.run(f"SELECT {sources}, {last} FROM {rows} GROUP BY {sources}")
+            found = found.sort_by(ORDER)
+            lacking = [
+                key for key in lacking if not _add(series[key], number, _rows_of(key.source, found))
+            ]
+
+
+def _earlier_ranges(table: Scanner, view: View) -> Iterator[tuple[int, int]]:
+    """Yield ever longer ranges, backwards from the view's start."""
+    end, _ = view.range_us
+    earliest = 0 if view.tag else _searched_since(table, end)
+    for start in (*((view.start - each) * 1_000 for each in _LOOKBACKS_MS), 0):
+        if end <= earliest:
+            return
+        yield max(start, earliest), end
+        end = start
+
+
+def _searched_since(table: Scanner, end: int) -> int:
+    rows = 0
+    for file in table.files:
+        if file.last_us < end and (rows := rows + file.rows) > EARLIER_ROWS_MAX:
+            return max(0, file.first_us)
+    return 0
+
+
+def _mixed(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list[Row]]]:
+    """Return one series per column for all devices together.
+
+    One device's reading does not replace another's. A column is therefore held only if a single
+    device has it, and otherwise has the plain mean of its values.
+    """
+    numbers = selection_of(table, view).numbers
+    selected = []
+    results = [f"micros // {interval_ms * 1_000} AS slot", "count(*) AS rows"]
+    for at, number in enumerate(numbers):
+        is_finite = f"isfinite({number})"
+        selected.append(f"CASE WHEN {is_finite} THEN {number} END AS v{at}")
+        results += (f"{each}(v{at}) AS {each}{at}" for each in ("min", "avg", "max", "count"))
+    rows = table.rows(*view.range_us, selected)
+    found = table.run(f"SELECT {', '.join(results)} FROM {rows} GROUP BY slot").sort_by("slot")
+    charts = []
+    for at, (name, number) in enumerate(zip(view.column, numbers, strict=True)):
+        if (device := _only_device(table, view, number)) is None:
+            charts.append([_plain_series(found, at, interval_ms)])
+        else:
+            charts += _held(table, replace(view, column=(name,), device=(device,)), interval_ms)[1]
+    return pc.sum(found["rows"]).as_py() or 0, charts
+
+
+def _only_device(table: Scanner, view: View, number: str) -> str | None:
+    """Return the device with this number in the range, or else before it, if there is just one."""
+    device = table.groupings[table.grouping(view) or ""]
+    for start, end in (view.range_us, *_earlier_ranges(table, view)):
+        rows = table.rows(start, end, [f"{device} AS device"], [f"{number} IS NOT NULL"])
+        if names := table.run(f"SELECT DISTINCT device FROM {rows} LIMIT 2")["device"].to_pylist():
+            return names[0] if len(names) == 1 else None
+    return None
+
+
+def _plain_series(found: pa.Table, at: int, interval_ms: int) -> Row:
+    rows = found.filter(pc.greater(found[f"count{at}"], 0))
+    return {
+        "times_ms": pc.multiply(rows["slot"], interval_ms).to_pylist(),
+        "min": rows[f"min{at}"].to_pylist(),
+        "mean": rows[f"avg{at}"].to_pylist(),
+        "max": rows[f"max{at}"].to_pylist(),
+        "count": rows[f"count{at}"].to_pylist(),
+    }
