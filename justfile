@@ -9,7 +9,7 @@ default:
 
 # Static checks and unit tests
 check: static
-    {{pytest}} -n 2 tests/test_tidy.py tests/unit tests/papers tests/vectors
+    {{pytest}} -n 2 tests/test_tidy.py tests/unit tests/lab/papers tests/vectors
 
 # The cheapest tests: needs only Python and Java
 test:
@@ -36,10 +36,10 @@ slow:
     SWEEP=1 {{pytest}} $(grep -rl --include "test_*.py" "^from sweeps " tests)
 
 sim:
-    {{pytest}} --cases all tests/simulation tests/properties
+    {{pytest}} --cases all tests/lab/simulation tests/messaging/causal/properties
 
 interop:
-    {{pytest}} --cases all tests/interop
+    {{pytest}} --cases all tests/broker/interop
 
 spark:
     {{pytest}} --cases all -m spark tests

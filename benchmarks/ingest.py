@@ -29,7 +29,6 @@ from pathlib import Path
 import fastavro
 import pyarrow.dataset as ds
 import pyspark
-from audit import FAULTS, children_cpu_s, make_trace
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from harness import arguments, cpu_s_of, report
@@ -38,6 +37,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.avro.functions import from_avro
 from pyspark.sql.protobuf.functions import from_protobuf
 
+from audit import FAULTS, children_cpu_s, make_trace
 from orderwire.pipeline.analysis.audit.jobs import audit_files
 from orderwire.pipeline.decoding.encodings import proto_files
 from orderwire.pipeline.ingestion.topic_source import TopicSource

@@ -17,12 +17,12 @@ from pathlib import Path
 from unittest.mock import patch
 
 import harness
-from recorder import LOG, Site, until
 
 from orderwire import Fifo, Participant, Persistent, Topic
 from orderwire.records.status.follower import StatusFollower
 from orderwire.server.broker import BrokerProcess
 from orderwire.spool.status.reporter import IDLE_S, INTERVAL_S, LONG_IDLE_FACTOR, StatusReporter
+from recorder import LOG, Site, until
 
 TOPIC = Topic("bench", Fifo(), durability=Persistent())
 WITHOUT_STATUS = """

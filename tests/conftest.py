@@ -13,6 +13,8 @@ import sweeps
 from hypothesis import HealthCheck, settings
 from process_harness import jvms
 
+pytest_plugins = ["log_fixtures", "spark_fixtures"]
+
 # Without cached bytecode each of several hundred child processes compiles its imports again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False

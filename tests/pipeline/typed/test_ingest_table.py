@@ -14,12 +14,12 @@ import msgspec
 import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
-from kafka import KafkaProducer
 from lake_filters import OPERATORS, conditions, fill, wrong_filters
 from loopback import free_members
 from polling import DEADLINE_S
 from pyspark.sql import functions as F
 
+from kafka import KafkaProducer
 from orderwire import Fifo, Persistent, Topic
 from orderwire.pipeline.errors import (
     DataLossError,

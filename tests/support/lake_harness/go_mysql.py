@@ -14,7 +14,7 @@ def go_client(folder):
     program = folder / "client"
     quickly = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w", "-buildvcs=false"]
     with host_network():
-        source = ROOT / "tests/interop/clients/go_mysql"
+        source = ROOT / "tests/broker/interop/clients/go_mysql"
         subprocess.run(["go", "build", *quickly, "-o", program], cwd=source, check=True)
 
     def run(address, statements):

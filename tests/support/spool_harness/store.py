@@ -19,7 +19,7 @@ from orderwire.spool.store import Store
 
 LIMIT = 1 << 20
 """The smallest spool, whose segments have 64 KiB."""
-VERSION_1 = Path(__file__).parents[2] / "persistence" / "spool-1.db.xz"
+VERSION_1 = Path(__file__).parents[2] / "spool/spool-1.db.xz"
 
 
 class Model:

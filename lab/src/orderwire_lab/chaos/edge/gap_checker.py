@@ -33,7 +33,7 @@ the missing messages to their counts. A violation names one of these rules:
 - `gap-format`: Times are in order, only `unknown`, `stopped`, `kept` and `overwritten` lack a
   count, and the exit status is 1 exactly if a gap is `lost`, `unknown` or `duplicate`.
 
-`tests/unit/chaos/test_edge_gaps.py` has the wrong reports that these rules must reject.
+`tests/lab/chaos/test_edge_gaps.py` has the wrong reports that these rules must reject.
 """
 
 import math
