@@ -9,7 +9,6 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 HERE = Path(__file__).resolve().parent
 # A source archive holds its own copy of the parent's files.
 PARENT = HERE / "orderwire" if (HERE / "PKG-INFO").exists() else HERE.parent
-WHEEL_PATHS = {"src": "", "experiments": "orderwire/research/lab/experiments"}
 
 
 class SharedSources(BuildHookInterface):
@@ -20,12 +19,11 @@ class SharedSources(BuildHookInterface):
         if version == "editable":
             self.app.abort("orderwire-core cannot be editable; run pip install -e . in its parent")
         wheel, files = self.target_name == "wheel", build_data["force_include"]
-        for folder, in_wheel in WHEEL_PATHS.items():
-            target = Path(in_wheel) if wheel else Path("orderwire", folder)
-            for path in sorted((PARENT / folder).rglob("*")):
-                relative = path.relative_to(PARENT / folder)
-                if path.is_file() and not {"__pycache__", "_extensions"} & {*relative.parts}:
-                    files[str(path)] = (target / relative).as_posix()
+        target = Path() if wheel else Path("orderwire", "src")
+        for path in sorted((PARENT / "src").rglob("*")):
+            relative = path.relative_to(PARENT / "src")
+            if path.is_file() and not {"__pycache__", "_extensions"} & {*relative.parts}:
+                files[str(path)] = (target / relative).as_posix()
         script = str(PARENT / "hatch_build.py")
         if wheel:
             runpy.run_path(script)["CompileHook"].initialize(self, version, build_data)

@@ -1,7 +1,6 @@
 """The generated modules: reproducible, small, and right where the oracles do not look."""
 
 import tracemalloc
-from pathlib import Path
 from struct import pack
 
 import pytest
@@ -33,7 +32,7 @@ from orderwire.kafka.generated.produce import (
 from orderwire.kafka.parts import FileSlice
 from orderwire_lab.codegen import generate
 
-GENERATED = Path(generate.__file__).parent / "generated"
+GENERATED = generate.GENERATED
 
 
 def test_generating_again_changes_nothing() -> None:

@@ -1,5 +1,10 @@
-"""The simulator, the papers' experiments, baseline algorithms and synthetic traces.
+"""The laboratory, which tests Orderwire and repeats the papers' experiments.
 
-Only the commands `sim`, `vectors` and `lab` import this package. `messaging.causal.core.catalog` loads the
-causal baselines when a program asks for one by name.
+It adds the commands `lab`, `sim`, `vectors` and `chaos`. Orderwire itself never imports it.
+
+- `sim` runs the protocol cores in virtual time, beside the papers' `baselines`.
+- `experiments` runs the simulator on Spark, with one file for each of the papers' figures.
+- `chaos` injects faults into real processes.
+- `oracles` and `generators` check the audit: slow, literal definitions, and synthetic traces.
+- `codegen` writes the Kafka codec.
 """

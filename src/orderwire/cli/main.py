@@ -3,6 +3,7 @@
 import gc
 import importlib
 from collections.abc import Mapping
+from importlib.util import find_spec
 from itertools import takewhile
 from types import ModuleType
 from typing import Any
@@ -68,13 +69,16 @@ EXTRA_OF: Mapping[str, str] = {
     "web": "web",
 }
 """The extra that a command needs as a whole. ZooKeeper runs from PySpark's jars."""
+_LAB_COMMANDS = GROUPS["Test and research"]
+"""The commands of the package `orderwire_lab`, which no wheel of Orderwire contains."""
 _WORDS = "orderwire.words"
 """Key in `Context.meta` of the command's name and its arguments before `--`."""
 
 
 def module_of(command: str) -> str:
     """Return the name of the module that defines a command."""
-    return f"orderwire.cli.{command}"
+    package = "orderwire_lab.commands" if command in _LAB_COMMANDS else "orderwire.cli"
+    return f"{package}.{command}"
 
 
 def _import_and_freeze(name: str) -> ModuleType:
@@ -111,6 +115,13 @@ class _LazyGroup(click.Group):
         if cmd_name not in COMMANDS:
             return None
         require_posix(click.ClickException)
+        if cmd_name in _LAB_COMMANDS and find_spec("orderwire_lab") is None:
+            if ctx.resilient_parsing:  # the shell is completing a command's name
+                return None
+            raise click.ClickException(
+                f"`{cmd_name}` is a command of the laboratory, which is not installed; run "
+                "pip install ./lab in a clone of this release"
+            )
         self.loading = cmd_name
         load = _import_and_freeze if self.owns_process else importlib.import_module
         module = load(module_of(cmd_name))

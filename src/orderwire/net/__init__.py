@@ -1,1 +1,1 @@
-"""Sockets, addresses, clocks, framing, timers and Kafka clients that all products share."""
+"""Sockets, addresses, clocks, TLS, ZooKeeper, metrics and child processes."""

@@ -1,1 +1,1 @@
-"""Adapters between Orderwire's topics and those of other systems."""
+"""Records other systems' messages: the bridges with their adapters, incidents and enrolment."""

@@ -1,1 +1,1 @@
-"""Persistent topics without I/O: record format, topic mapping, and merging log and live."""
+"""The formats of records, schemas and bags, and the merge of logged and live samples."""

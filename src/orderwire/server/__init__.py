@@ -1,1 +1,1 @@
-"""Starts and supervises brokers, ZooKeeper and other services as child processes."""
+"""What `orderwire up` runs: the supervisor, the console, the SQL port and checks."""

@@ -3,12 +3,23 @@
 The modules and subpackages:
 
 - `stream` holds the written samples until they are acknowledged, and `upload` appends them.
-- `spool` keeps them on disk meanwhile, so that they survive an outage and a restart.
+- The spool keeps them on disk meanwhile, so that they survive an outage and a restart.
 - `ring` stores a bridge's kept topics, and uploads only the requested windows.
 - `series` orders a bridge's records, so that they need to list fewer causes.
 - `status` reports to the log what each run has written and lost.
 - `failures` describes why an append has failed: a text, and the error class that writers raise.
 - `wall_time`, `timeline` and `earlier_boots` convert stamps to record times.
+
+For the spool, start reading at `appender`. It gives each stream a `backlog` and drives:
+
+- `disk` schedules the writes and reads of `store`, which manages the `segment` files in the
+  `directory`. `frames`, `samples` and `state` define their content, and `version1` reads the old
+  format. `storage` is the part that `disk` shares with the ring.
+- `watch` decides whether the log may be used, and `searches` has `scan` find what it already has.
+- `batches` decides when a bridge uploads, and `compression` in which form.
+- `uplink`, `cap` and `pacing` decide how fast each backlog is uploaded. `sockets` measures
+  and adjusts the connections for `uplink`.
+- `losses` reports the samples that can never be uploaded.
 
 Terms:
 
@@ -31,4 +42,11 @@ Terms:
 - The *ledger* is the file with a ring's windows and the progress of their uploads.
 - A *run* is the lifetime of one recording participant, and normally that of its process.
 - A *drop* is an entry in a run's status for samples that were lost, or may have been.
+- A *chunk* is consecutive samples of one stream, which are stored, loaded and sent together.
+- A *commit* appends samples and stream states to the active segment, and waits for the disk. A
+  *sealed* segment gets no further commits.
+- A *frame* is a checksummed block of a segment. A *span* is one stream's samples in a segment.
+- A *batch* is the samples of a bridge that are uploaded at once, so that they compress together.
+- A *size class* is the records of similar size, which have their own connections. The *background*
+  class carries the ring's windows, and yields to the others.
 """

@@ -9,11 +9,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+from orderwire import kafka
 from orderwire.kafka.versions import DATA_MESSAGES, SERVED, ServedApi
 from orderwire_lab.codegen.definitions import MessageDefinition, Versions, load_message, snake_case
 from orderwire_lab.codegen.emit import HEADER, ModuleWriter
 
-_GENERATED = Path(__file__).parent / "generated"
+GENERATED = Path(kafka.__file__).with_name("generated")
 
 
 def modules() -> dict[str, str]:
@@ -99,8 +100,8 @@ def _formatted(name: str, source: str) -> str:
 
 
 def main() -> None:
-    """Write the modules into the folder given, by default the package's own."""
-    folder = Path(sys.argv[1]) if len(sys.argv) > 1 else _GENERATED
+    """Write the modules into the folder given, by default Orderwire's own."""
+    folder = Path(sys.argv[1]) if len(sys.argv) > 1 else GENERATED
     folder.mkdir(parents=True, exist_ok=True)
     for name, source in modules().items():
         (folder / name).write_text(source, "utf-8")

@@ -21,7 +21,7 @@ _seeds = click.option(
 _folder = click.option(
     "--folder",
     type=click.Path(file_okay=False, path_type=Path),
-    default=Path("lab"),
+    default=Path("runs/lab"),
     show_default=True,
     help="Directory for results and figures. Existing results are reused.",
 )

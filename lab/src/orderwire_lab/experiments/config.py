@@ -220,8 +220,13 @@ FAMILIES: Mapping[
     "total-order": TotalOrderConfig,
 }
 """The configuration class of each family of experiments."""
-_FOLDERS = {"replication": "broker", "total-order": "ordering"}
-"""The package that a family exercises, if its name differs from the family's."""
+_FOLDERS = {
+    "ordering": ("messaging/causal",),
+    "total-order": ("messaging/causal", "messaging/total/core"),
+    "discovery": ("messaging/discovery/core",),
+    "replication": ("broker",),
+}
+"""The folders of Orderwire that each family exercises, besides `base` and `kafka`."""
 
 
 class SweepRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -238,11 +243,11 @@ class SweepRow(msgspec.Struct, frozen=True, kw_only=True):
 
 def code_version(family: str) -> str:
     """Return a fingerprint of the source files that a run executes. A change reruns all rows."""
-    root = Path(orderwire.__file__).parent
-    shared = ("kernel", "kafka", "research/sim", "research/baselines")
-    folders = (*shared, _FOLDERS.get(family, family))
-    paths = [path for folder in folders for path in sorted((root / folder).rglob("*.py"))]
-    here = Path(__file__)
+    root, here = Path(orderwire.__file__).parent, Path(__file__)
+    folders = [root / name for name in ("base", "kafka", *_FOLDERS[family])]
+    folders += [here.parents[1] / name for name in ("sim", "baselines")]
+    assert all(folder.is_dir() for folder in folders), folders
+    paths = [path for folder in folders for path in sorted(folder.rglob("*.py"))]
     paths += [here, *sorted(here.parent.glob("*_config.py"))]
     paths += [here.parent / "models" / "s004.py"] if family == "replication" else []
     return _fingerprint(family.encode(), *(path.read_bytes() for path in paths))

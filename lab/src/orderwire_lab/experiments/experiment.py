@@ -1,7 +1,6 @@
 """The definition of an experiment: a TOML file that describes one figure."""
 
 from collections.abc import Iterable, Iterator, Mapping
-from importlib.resources import files
 from itertools import product
 from pathlib import Path
 from typing import Any, Literal
@@ -219,15 +218,9 @@ def read_experiment(data: bytes, called: str) -> Experiment:
     return experiment
 
 
-def folder_of_experiments() -> Path:
-    """Return the experiments' folder: in the package, or else at the root of the checkout."""
-    packed = Path(str(files("orderwire_lab.experiments") / "experiments"))
-    return packed if packed.is_dir() else Path(__file__).parents[4] / "experiments"
-
-
 def experiments() -> dict[str, Path]:
     """Return the files of all experiments by name."""
-    return {path.stem: path for path in sorted(folder_of_experiments().glob("*.toml"))}
+    return {path.stem: path for path in sorted(Path(__file__).parent.glob("figures/*.toml"))}
 
 
 def find_experiment(name: str) -> Experiment:

@@ -24,12 +24,11 @@ from pyspark.sql import SparkSession
 from orderwire.base.files import replacing
 from orderwire.base.pipes import wait_readable
 from orderwire.pipeline.spark import compat
-from orderwire.pipeline.spark.shipping import SHIPPED, prepare_executors
+from orderwire.pipeline.spark.shipping import prepare_executors
 
 JOB_SECONDS = 5.0
 """Target duration of a job of cheap rows. Spark's overhead per job is a few tenths of a second."""
 ROWS_PER_JOB_MAX = 64
-SHIPPED = SHIPPED
 ORPHAN_SECONDS = 1.0
 """How often a row's process checks whether its worker has exited."""
 PROGRESS_SECONDS = 2.0
@@ -89,12 +88,12 @@ def sweep(
 ) -> list[SweepResult]:
     """Run the rows without a successful result in `folder`; return all results in `work`'s order.
 
-    `run` receives a row's `spec`. It must be picklable, or importable in Spark's workers; this
-    package and its libraries are shipped to other machines. Only the driver accesses `folder`. A
-    row is killed after `limit_s` seconds. `tell` receives progress messages.
+    `run` receives a row's `spec`. It must be picklable, or importable in Spark's workers.
+    Orderwire, the laboratory and their libraries are shipped to other machines. Only the driver
+    accesses `folder`. A row is killed after `limit_s` seconds. `tell` receives progress messages.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    prepare_executors(spark, "scipy")
+    prepare_executors(spark, "scipy", package=Path(__file__).parents[1])
     replays = {each.key: each.replay for each in work}
     cores = max(1, spark.sparkContext.defaultParallelism)
     left = _left(spark, work, folder)

@@ -7,9 +7,12 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Any
 
+from orderwire.messaging.participant import Participant
+from orderwire.messaging.qos import Order
+from orderwire.messaging.reader import Overflow, Reader
+from orderwire.messaging.samples import Sample
 from orderwire.messaging.subscriber import subscribing
 from orderwire.net.waiting import first_of
-from orderwire.participant import Order, Overflow, Participant, Reader, Sample
 from orderwire.records.durability import Durability, TransientLocal
 
 

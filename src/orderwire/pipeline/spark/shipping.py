@@ -39,11 +39,12 @@ _available: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
 _lock = Lock()
 
 
-def prepare_executors(spark: SparkSession, *libraries: str) -> bool:
+def prepare_executors(spark: SparkSession, *libraries: str, package: Path | None = None) -> bool:
     """Give tasks this code, its libraries and the S3 settings. Return whether code was sent.
 
     It affects the DataFrames that are created afterwards. All executors are assumed to have the
-    same packages. Raises PipelineError if they lack one that cannot be sent.
+    same packages. Raises PipelineError if they lack one that cannot be sent. `package` is the
+    folder of a further Python package that tasks import.
     """
     if not compat.has_jvm(spark):  # Spark Connect: the server's installation is used
         return False
@@ -54,10 +55,11 @@ def prepare_executors(spark: SparkSession, *libraries: str) -> bool:
         if str(context.master).partition("[")[0] == "local" and _use_this_python(spark):
             return False
         if context not in _available:
-            package = Path(__file__).parents[2]
-            sources = (file.relative_to(package.parent) for file in package.rglob("*.py"))
-            _ship(context, SHIPPED, package.parent, sources)
+            _ship_sources(context, SHIPPED, Path(__file__).parents[2])
             _available[context] = set()
+        if package is not None and package.name not in _available[context]:
+            _ship_sources(context, f"{package.name}-source.zip", package)
+            _available[context].add(package.name)
         if wanted := {*_REQUIRED, *_LIBRARIES, *libraries} - _available[context]:
             with described(spark, "check the libraries of executors"):
                 missing = _missing(context, sorted(wanted))
@@ -130,6 +132,11 @@ def _missing(context: Any, modules: list[str]) -> list[str]:
             f"worker, run {python} -m pip install 'pyarrow>={_ARROW_MAJOR_MIN}'"
         )
     return list(missing)
+
+
+def _ship_sources(context: Any, name: str, package: Path) -> None:
+    sources = (file.relative_to(package.parent) for file in package.rglob("*.py"))
+    _ship(context, name, package.parent, sources)
 
 
 def _ship(context: Any, name: str, root: Path, files: Iterable[Path]) -> None:

@@ -133,7 +133,7 @@ def is_protobuf(kind: Any) -> bool:
 
 def _module(name: str) -> ModuleType:
     with optional_imports():
-        return importlib.import_module(f"orderwire.schemas.{name}")
+        return importlib.import_module(f"orderwire.records.schemas.{name}")
 
 
 @lru_cache(1_024)
