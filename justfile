@@ -7,10 +7,6 @@ pytest := "uv run pytest -q"
 default:
     @just --list
 
-# Static checks and unit tests
-check: static
-    {{pytest}} -n 2 tests/test_tidy.py tests/unit tests/lab/papers tests/vectors
-
 # The cheapest tests: needs only Python and Java
 test:
     {{pytest}}
@@ -36,7 +32,7 @@ slow:
     SWEEP=1 {{pytest}} $(grep -rl --include "test_*.py" "^from sweeps " tests)
 
 sim:
-    {{pytest}} --cases all tests/lab/simulation tests/messaging/causal/properties
+    {{pytest}} --cases all tests/lab/simulation tests/*/properties tests/messaging/causal/properties
 
 interop:
     {{pytest}} --cases all tests/broker/interop

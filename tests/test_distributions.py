@@ -1,12 +1,13 @@
 """Both distributions install from wheels and from a git URL, and work outside the checkout.
 
-pipeline/test_demo.py runs the demo from the full distribution.
+demo/test_demo.py runs the demo from the full distribution.
 """
 
 import json
 import re
 import shlex
 import subprocess
+import tomllib
 from functools import partial
 from zipfile import ZipFile
 
@@ -35,6 +36,8 @@ def test_the_extras_add_up_to_the_full_distribution():
         assert requirements(extra) - full == set(added)
     for key in ("version", "scripts", "license-files"):
         assert CORE["project"][key] == FULL["project"][key]
+    lab = tomllib.loads((ROOT / "lab/pyproject.toml").read_text())["project"]
+    assert lab["version"] == FULL["project"]["version"]
     for name in CORE["project"]["license-files"]:
         assert (ROOT / "core" / name).read_bytes() == (ROOT / name).read_bytes()
 
@@ -133,6 +136,7 @@ def test_both_wheels_hold_the_same_package_and_the_notice(wheels, tag):
         assert any(file.endswith(".dist-info/licenses/NOTICE") for file in files)
         packages.append({file: crc for file, crc in files.items() if ".dist-info/" not in file})
     assert packages[0] == packages[1]
+    assert {file.partition("/")[0] for file in packages[0]} == {"orderwire", "pyspark_orderwire"}
     assert any(file.endswith(".so") for file in packages[0]) == (tag == "manylinux")
 
 
@@ -162,6 +166,19 @@ def test_core_publishes_and_subscribes(tmp_path, wheels, source):
             assert b"hello" in sub.communicate(timeout=60)[0]
         finally:
             sub.kill()
+
+
+@pytest.mark.needs("packages")
+@pytest.mark.serial
+def test_the_laboratory_is_named_and_adds_its_commands(tmp_path, wheels):
+    venv = Environment(
+        tmp_path, f"orderwire-core[trace] @ {wheels('orderwire_core', 'none-any').as_uri()}"
+    )
+    for command in ("lab", "sim", "vectors", "chaos"):
+        assert "pip install ./lab" in venv.orderwire(command, "--help", status=1)
+    venv.install(ROOT / "lab")
+    venv.orderwire("vectors", ROOT / "tests/vectors/selective-total")
+    assert list(tmp_path.glob("venv/lib/*/*/orderwire_lab/experiments/figures/s000-fig4.toml"))
 
 
 JOIN = """

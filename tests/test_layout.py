@@ -11,7 +11,7 @@ from orderwire.messaging.causal.core.catalog import ALGORITHMS, algorithm
 
 
 def test_no_import_cycle_even_for_type_checking():
-    graph = grimp.build_graph("orderwire", cache_dir=None)
+    graph = grimp.build_graph("orderwire", "orderwire_lab", cache_dir=None)
     imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
     order = list(graphlib.TopologicalSorter(imports).static_order())  # raises CycleError
     assert order.index("orderwire.broker.state") < order.index("orderwire.broker.node")
@@ -30,9 +30,9 @@ from orderwire import DeltaCausal, Published, Topic, sync
 
 with sync.Participant("a") as participant:
     participant.writer(Topic("t", order=DeltaCausal(lifetime_ms=250)))
-    print("orderwire_lab" in sys.modules)
+    print("orderwire.messaging.causal.baselines" in sys.modules)
     participant.writer(Topic("u", order=Published(lifetime_ms=250, algorithm="yavatkar-mcp")))
-    print("orderwire_lab" in sys.modules)
+    print("orderwire.messaging.causal.baselines" in sys.modules)
 """
     output = subprocess.check_output([sys.executable, "-c", program], text=True)
     assert output.split() == ["False", "True"]

@@ -5,20 +5,25 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-SOURCE = Path(__file__).parents[1] / "src" / "orderwire"
-RUNTIMES = {"bridges", "chaos", "aio", "cli", "lab", "participant", "pipeline", "report", "web"}
-RUNTIMES |= {"demo", "doctor", "fleet", "incidents", "recorder", "sql"}
-"""Packages that may read clocks and the machine's chance."""
+ROOT = Path(__file__).parents[1]
+SOURCE, LAB = ROOT / "src/orderwire", ROOT / "lab/src/orderwire_lab"
+RUNTIMES = [SOURCE / name for name in ("cli", "demo", "server", "recorder", "pipeline", "spool")]
+RUNTIMES += [SOURCE / name for name in ("messaging", "net", "audit/pages", "kafka/clients")]
+RUNTIMES += [SOURCE / "broker" / name for name in ("cluster", "server", "storage")]
+RUNTIMES += [SOURCE / "records/status/follower.py"]
+RUNTIMES += [LAB / name for name in ("chaos", "codegen", "commands", "experiments")]
+"""Folders and modules that may read clocks and the machine's chance."""
+CORES = [SOURCE / "messaging" / name for name in ("causal", "discovery/core", "total/core")]
+"""The folders inside those that may not."""
 BANNED_CALLS = {"hash", "id", "uuid4", "urandom"}
 BANNED_MODULES = {"random": {"Random"}, "time": set(), "secrets": set(), "uuid": {"UUID"}}
 """Module → names that may be used from it all the same."""
 MODULE_LINES_MAX = 1_000
-MODULES = sorted(path for path in SOURCE.rglob("*.py") if "generated" not in path.parts)
+MODULES = sorted({*SOURCE.rglob("*.py"), *LAB.rglob("*.py")} - {*SOURCE.glob("kafka/generated/*")})
 
 
-def _package(path: Path) -> str:
-    parts = path.relative_to(SOURCE).parts
-    return parts[1] if parts[0] == "research" else parts[0]
+def _is_in(path: Path, *folders: Path) -> bool:
+    return any(map(path.is_relative_to, folders))
 
 
 def _banned(tree: ast.AST) -> Iterator[str]:
@@ -39,12 +44,11 @@ def _banned(tree: ast.AST) -> Iterator[str]:
 
 
 def test_deterministic_packages_read_no_clock_or_random_source() -> None:
-    cores = [path for path in MODULES if _package(path) not in RUNTIMES]
-    assert SOURCE / "ordering/fifo.py" in cores
+    cores = [path for path in MODULES if _is_in(path, *CORES) or not _is_in(path, *RUNTIMES)]
+    assert all(path.exists() for path in RUNTIMES + CORES)
     found = [
-        f"{path.relative_to(SOURCE)}, {use}"
+        f"{path.relative_to(ROOT)}, {use}"
         for path in cores
-        if path.name != "generate.py"
         for use in _banned(ast.parse(path.read_text()))
     ]
     assert found == []
@@ -55,10 +59,11 @@ def test_no_module_is_too_long() -> None:
     assert {path: count for path, count in lines.items() if count > MODULE_LINES_MAX} == {}
 
 
-def test_only_the_pipeline_imports_pyspark() -> None:
+def test_only_the_pipeline_and_the_experiments_import_pyspark() -> None:
     pyspark = re.compile(r"import pyspark(?!_orderwire)|from pyspark")
-    users = {_package(path) for path in MODULES if pyspark.search(path.read_text())}
-    assert users == {"pipeline"}
+    others = [path for path in MODULES if not _is_in(path, SOURCE / "pipeline")]
+    users = [path for path in others if pyspark.search(path.read_text())]
+    assert users == [LAB / "experiments/sweep.py"]
 
 
 def test_no_module_has_a_catch_all_name() -> None:
@@ -78,9 +83,9 @@ def test_no_group_request_uses_the_admin_client_of_librdkafka() -> None:
     """It can abort the process when a broker restarts. `kafka.clients.groups` sends them."""
     methods = re.compile(r"\b(list|describe|delete|alter)_(consumer_group\w*|groups)\b(?! import)")
     users = {
-        (path.relative_to(SOURCE).as_posix(), found[0])
+        (path.relative_to(ROOT).as_posix(), found[0])
         for path in MODULES
-        if _package(path) != "broker"
+        if not _is_in(path, SOURCE / "broker")
         for found in methods.finditer(path.read_text())
     }
     assert users == set()

@@ -104,12 +104,12 @@ def test_an_unknown_need_is_refused(tmp_path):
 
 def test_workers_keep_to_their_spark_group_and_then_help_the_others():
     waiting = [f"pipeline/{name}" for name in ("test_a", "test_b", "test_c", "test_d", "typed/e")]
-    waiting += ["interop/", "unit/f"]
+    waiting += ["broker/interop/", "unit/f"]
     owners = {}
     for worker, expected in [
         ("first", "pipeline/test_a"),
         ("second", "pipeline/typed/e"),
-        ("third", "interop/"),
+        ("third", "broker/interop/"),
         ("first", "pipeline/test_b"),
         ("second", "pipeline/test_c"),
         ("third", "unit/f"),

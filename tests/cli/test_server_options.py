@@ -21,7 +21,7 @@ SERVERS = ("broker", "bootstrap", "channel", "zookeeper", "web", "up", "cluster 
 @click.option("--topic-config", multiple=True, metavar="KEY=VALUE")
 @click.option("--address", envvar="ORDERWIRE_ADDRESS")
 def sample(**options):
-    levels = [logging.getLogger(name).getEffectiveLevel() for name in ("orderwire.aio", "kazoo")]
+    levels = [logging.getLogger(name).getEffectiveLevel() for name in ("orderwire.net", "kazoo")]
     click.echo(json.dumps(options | {"levels": levels}))
 
 

@@ -20,21 +20,18 @@ NAMES = "|".join(system.name for system in bridged.SYSTEMS)
 KINDS = "|".join(kind for system in bridged.SYSTEMS for kind in system.bridges)
 SET_UP = r"cli/(init/plant|init/robot|options/mqtt_login)\.py"
 """Like an adapter's command, each has the options of one adapter."""
-EXEMPT = re.compile(
-    rf"persistence/bridged.py|(bridges|cli/bridge)/({NAMES})\b|{SET_UP}|chaos/edge/"
-)
-"""The fault test runs the adapters, and its checker shares no code with them."""
+EXEMPT = re.compile(rf"records/bridged.py|(recorder|cli/bridge)/({NAMES})\b|{SET_UP}")
 TELLTALE = re.compile(
     rf"^({KINDS})$|'({KINDS})'|\b({NAMES})://|(?<![\w-])({NAMES})-\w|{bridged.VIA}"
 )
 ALLOWED = {
-    "bags/layout.py": {"ros2"},  # an MCAP profile
-    "bags/recorder.py": {"ros2"},
-    "doctor/dds.py": {"dds"},  # the name of a check
-    "kernel/extras.py": {"dds", "mqtt", "ros2"},  # the package's extras
-    "persistence/node_graph.py": {"dds-graph"},  # formats that any adapter may write
-    "persistence/records.py": {"dds-type"},
-    "schemas/schema.py": {"ros2"},  # a module
+    "records/bags/layout.py": {"ros2"},  # an MCAP profile
+    "records/bags/recorder.py": {"ros2"},
+    "server/doctor/dds.py": {"dds"},  # the name of a check
+    "base/extras.py": {"dds", "mqtt", "ros2"},  # the package's extras
+    "records/node_graph.py": {"dds-graph"},  # formats that any adapter may write
+    "records/records.py": {"dds-type"},
+    "records/schemas/schema.py": {"ros2"},  # a module
 }
 
 

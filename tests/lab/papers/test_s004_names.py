@@ -7,7 +7,7 @@ import pytest
 
 TESTS = Path(__file__).parents[2]
 NAME = re.compile(r"^def test_((?:[rgi]\d{1,2}_)+)", re.MULTILINE)
-OURS = ("unit/broker/replication", "unit/verify")
+OURS = ("broker/replication", "audit")
 
 
 def named() -> set[str]:

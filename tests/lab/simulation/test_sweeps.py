@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 from sweeps import scaled
 
+import orderwire
 from orderwire.audit.verdict import Verdict
 from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire_lab.sim.causal.run import CausalRun, simulate
@@ -65,7 +66,7 @@ EXCUSED: dict[str, str] = {
     "sim: input waited for a busy processor": "computation is free in sweeps; see test_sim_host",
     "causal: overtaken by a later message of its sender": "no correct peer within ε does that",
     "bounded-jang: cut": "sweeps set no bound; see tests/messaging/causal/properties",
-    "bounded-jang: settled by a notice": "simulated links send none; see aio/test_notices",
+    "bounded-jang: settled by a notice": "simulated links send none; see test_notices.py",
     "sim: process suspended": "sweeps have no clock faults; see test_clock_faults",
     "clocks: group time stepped": "sweeps have no clock faults; see test_clock_faults",
     "clocks: estimate contradicted": "sweeps have no clock faults; see test_clock_faults",
@@ -111,12 +112,12 @@ def test_guarantees_hold_under_random_faults(name: str, algorithm: str) -> None:
 
 
 def test_every_probe_is_demanded_or_excused() -> None:
-    source = Path(simulate.__code__.co_filename).parents[3]
-    folders = ("research/baselines/causal", "research/sim/engine", "research/sim/causal")
+    sim = Path(simulate.__code__.co_filename).parents[1]
+    causal = Path(orderwire.__file__).parent / "messaging/causal"
     written = {
         name
-        for folder in ("ordering", *folders)
-        for path in (source / folder).glob("*.py")
+        for folder in (causal / "core", causal / "baselines", sim / "engine", sim / "causal")
+        for path in folder.glob("*.py")
         for name in re.findall(r'\bprobe\(\s*"([^"]+)"', path.read_text(encoding="utf-8"))
     }
     assert written == set().union(*PROBES.values()) | set(EXCUSED)

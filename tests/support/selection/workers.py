@@ -15,23 +15,30 @@ from selection.plugin import named_paths
 WORKERS = 4
 """More than a small machine has cores, because many tests wait for timers."""
 SHARING_SPARK = (
-    ("pipeline/test_", "pipeline/cluster/"),
+    ("pipeline/test_", "pipeline/cluster/", "demo/test_demo.py", "lab/experiments/test_lab_sweep"),
     ("pipeline/typed/", "pipeline/upkeep/", "pipeline/upserts/"),
-    ("pipeline/",),
+    (
+        "pipeline/",
+        "recorder/incidents/test_reference_robot",
+        "recorder/incidents/test_gaps",
+        "recorder/incidents/test_incident",
+        "recorder/test_bridge_guides",
+        "server/sql/",
+    ),
 )
 """Path prefixes of the files that one worker runs, so that Spark starts once for them.
 
 A worker that has finished its group, or has nothing else to do, takes files from the others.
 """
 SHARING_BROKERS = (
-    ("interop/",),
+    ("broker/interop/",),
     (  # these also run on Apache Kafka
-        "persistence/test_log_faults.py",
-        "persistence/test_persistent_topics.py",
-        "persistence/test_positions.py",
-        "persistence/test_record_times.py",
-        "persistence/test_spool_uplink.py",
-        "persistence/test_status.py",
+        "messaging/persistent/test_log_faults.py",
+        "messaging/persistent/test_persistent_topics.py",
+        "messaging/persistent/test_positions.py",
+        "recorder/incidents/test_record_times.py",
+        "spool/test_spool_uplink.py",
+        "spool/test_status.py",
     ),
 )
 """Path prefixes of the files that always run on one worker, so that the brokers start once."""
