@@ -1,13 +1,18 @@
 """Layout rules that the import contracts cannot state."""
 
 import graphlib
+import re
 import subprocess
 import sys
+from collections import defaultdict
+from pathlib import Path
 
 import grimp
 
 from orderwire.messaging.causal.baselines.catalog import BASELINES
 from orderwire.messaging.causal.core.catalog import ALGORITHMS, algorithm
+
+ROOT = Path(__file__).parents[1]
 
 
 def test_no_import_cycle_even_for_type_checking():
@@ -15,6 +20,16 @@ def test_no_import_cycle_even_for_type_checking():
     imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
     order = list(graphlib.TopologicalSorter(imports).static_order())  # raises CycleError
     assert order.index("orderwire.broker.state") < order.index("orderwire.broker.node")
+
+
+def test_no_two_classes_share_a_name():
+    """The blocking API repeats the names of the classes that it wraps."""
+    files = defaultdict(list)
+    for path in (*ROOT.glob("src/**/*.py"), *ROOT.glob("lab/src/**/*.py")):
+        if "generated" not in path.parts and path != ROOT / "src/orderwire/sync.py":
+            for name in re.findall(r"^class ([A-Z]\w*)", path.read_text(), re.MULTILINE):
+                files[name].append(str(path.relative_to(ROOT)))
+    assert {name: paths for name, paths in files.items() if len(paths) > 1} == {}
 
 
 def test_the_catalog_lists_every_baseline():

@@ -1,7 +1,7 @@
 """Variable-length integers (LEB128), as Orderwire's own PDUs, Kafka, Avro and Protobuf use them.
 
 Compiled modules, and codecs that run for every field of a message, have their own loops to save the
-call. The checkers in `verify` have one too, because they share no code with what they check.
+call. The checkers in `audit` have one too, because they share no code with what they check.
 """
 
 from orderwire.base.errors import RemoteProtocolError

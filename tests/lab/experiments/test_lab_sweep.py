@@ -24,6 +24,7 @@ from pyspark.sql import SparkSession
 from sweeps import swept
 
 from orderwire.pipeline.spark import session
+from orderwire.pipeline.spark.shipping import SHIPPED
 from orderwire_lab.commands.lab import command
 from orderwire_lab.experiments.config import Config, SweepRow, run_spec
 from orderwire_lab.experiments.experiment import read_experiment
@@ -200,6 +201,7 @@ import json, os, sys
 from pathlib import Path
 from orderwire_lab.experiments.config import run_spec
 from orderwire.pipeline.spark.session import SessionSettings, spark_session
+from orderwire.pipeline.spark.shipping import SHIPPED
 from orderwire_lab.experiments.sweep import SweepWork, sweep
 
 def act(spec):

@@ -361,7 +361,7 @@ def _data_address(text: str) -> Address:
 
 
 def means(pattern: str, topic: str) -> bool:
-    """Whether a pattern matches a topic. Implements `messaging.discovery.core.summaries.Matches`."""
+    """Whether a pattern matches a topic. Implements `core.summaries.Matches`."""
     parsed = _pattern(pattern)
     return parsed is not None and parsed.matches(topic)
 

@@ -1,1 +1,1 @@
-"""Writers and readers of `Persistent` topics. Their samples reach the log through `recorder`."""
+"""Writers and readers of `Persistent` topics. Their samples reach the log through `spool`."""

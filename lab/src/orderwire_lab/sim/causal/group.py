@@ -2,7 +2,7 @@
 
 It also accounts for each per-destination message, which must be delivered, discarded, lost or
 addressed to a crashed process. Violations that do not concern order are recorded as a
-`GroupFinding`. The oracles in `verify` check the order.
+`GroupFinding`. The `oracles` check the order.
 """
 
 from collections import Counter, deque

@@ -23,7 +23,7 @@ class Multicast(msgspec.Struct, frozen=True, gc=False, tag=True):
 class Burst(msgspec.Struct, frozen=True, gc=False, tag=True):
     """Command: a Multicast whose payload holds `count` messages, for a `Bursting` core.
 
-    It takes `count` numbers and is stamped no earlier than `stamp`. See `messaging.causal.core.bursts`.
+    It takes `count` numbers and is stamped no earlier than `stamp`. See `bursts`.
     """
 
     payload: bytes

@@ -1,8 +1,8 @@
 """The wire format of ST's PDUs. [S003:sec.3.1]
 
 A PDU has a kind with flags, the epoch as two varints, and then its fields. Numbers are varints, and
-sets are encoded as in `messaging.causal.core.wire`. A vector is its length and its numbers. An ascending list is
-its length, its first number and the gaps. A message ends with its payload.
+sets are encoded as in `causal.core.wire`. A vector is its length and its numbers. An ascending
+list is its length, its first number and the gaps. A message ends with its payload.
 
 Above 16 members, the vectors of a DATA would outgrow most payloads. A DATA that follows another of
 its source and epoch is then delta-encoded: it omits PSEQ, which follows from the previous PSEQ and

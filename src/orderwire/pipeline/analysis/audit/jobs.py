@@ -1,4 +1,4 @@
-"""The audit on Spark: tasks run the kernels of `verify` on time slices and return findings.
+"""The audit on Spark: tasks run the kernels of `audit` on time slices and return findings.
 
 There are three strategies, all of which find exactly what a single process finds:
 

@@ -1,6 +1,6 @@
 """The audit of replication histories on Spark. Each partition is checked in one task.
 
-Tasks run the kernel of `verify`. The driver receives only counts and a few example violations.
+Tasks run the kernel of `audit`. The driver receives only counts and a few example violations.
 """
 
 from collections.abc import Iterator
