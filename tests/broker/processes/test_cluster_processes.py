@@ -148,7 +148,8 @@ def test_a_killed_broker_is_restarted_at_its_address(tmp_path: Path) -> None:
         told = json.loads(process.stdout.readline())
         os.kill(told["brokers"][0]["pid"], signal.SIGKILL)
         assert any("broker-0 exited with status -9" in line for line in process.stderr)
-        make_topic(told["bootstrap"], "t")
+        assert any(f"broker-0 listens on {told['bootstrap']} " in line for line in process.stderr)
+        run_cli("topic", "create", "t", "--bootstrap", told["bootstrap"])
         process.terminate()
         assert process.wait(DEADLINE_S) == 0
 
