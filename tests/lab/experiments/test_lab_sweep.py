@@ -30,7 +30,6 @@ from orderwire_lab.experiments.config import Config, SweepRow, run_spec
 from orderwire_lab.experiments.experiment import read_experiment
 from orderwire_lab.experiments.runs import CALIBRATION, ROWS, run
 from orderwire_lab.experiments.sweep import (
-    SHIPPED,
     SweepResult,
     SweepWork,
     results,

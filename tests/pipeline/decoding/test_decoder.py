@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from orderwire import Schema
 from orderwire.pipeline.decoding.decoder import RecordDecoder
 from orderwire.pipeline.decoding.kinds import (
     EMPTY,
