@@ -18,7 +18,7 @@ from sweeps import scaled
 
 from orderwire.broker.replication.settings import Mode
 from orderwire.server.broker import BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 pytestmark = [
     pytest.mark.spark,

@@ -46,8 +46,8 @@ from orderwire.records.records import (
     encode_header,
 )
 from orderwire.server.broker import BrokerProcess
-from orderwire.server.cluster import ClusterProcess
 from orderwire.spool.upload import appender
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 SET = AlterConfigOpType.SET
 STORED = json.loads((Path(__file__).parent / "format-3.json").read_text())

@@ -28,7 +28,7 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
 from orderwire.net.security.authority import Authority
 from orderwire.server.broker import BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 FIXTURES = Path(__file__).parents[1] / "compat"
 CAPTURED_IN = Path("/srv/fixture")

@@ -11,7 +11,7 @@ from broker_harness.sealed_topic import leave_sealed_topic
 
 from orderwire.broker.replication.settings import Mode
 from orderwire.server.broker import BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 ALONE = "alone"
 IN_A_CLUSTER = {

@@ -19,7 +19,7 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.cli.cluster import command
 from orderwire.net.zookeeper.server import managed_zookeeper
 from orderwire.server.broker import BrokerDidNotStart, BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 
 @pytest.fixture(scope="module")

@@ -32,7 +32,7 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
 from orderwire.net.tls import Credentials
 from orderwire.net.zookeeper.client import ZookeeperClient
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 MECHANISM = "SCRAM-SHA-256"
 

@@ -22,7 +22,7 @@ from sweeps import swept
 from orderwire.broker.cluster.status import ask_status
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.wire.batch import walk
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 pytestmark = pytest.mark.network
 

@@ -67,7 +67,7 @@ from orderwire.kafka.generated.produce import (
     ProduceRequest,
     TopicProduceData,
 )
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 from orderwire_lab.chaos.faults import FAULTS
 from orderwire_lab.chaos.run import TOPIC, ChaosResult, ChaosSettings
 

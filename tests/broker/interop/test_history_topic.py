@@ -25,9 +25,9 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.broker.server.history_options import HISTORY_TOPIC
 from orderwire.cli.main import main
 from orderwire.pipeline.analysis.audit.replication_source import read_histories
-from orderwire.server.cluster import ClusterProcess
 from orderwire.trace.errors import TraceError
 from orderwire.trace.kafka_batches import batches_of
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 pytestmark = pytest.mark.network
 

@@ -17,7 +17,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from polling import DEADLINE_S
 
 from orderwire.broker.replication.settings import Mode
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 pytestmark = [
     pytest.mark.network,

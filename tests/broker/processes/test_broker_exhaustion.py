@@ -44,7 +44,7 @@ from orderwire.kafka.generated import (
 from orderwire.net.zookeeper.client import ZookeeperClient
 from orderwire.server import service
 from orderwire.server.broker import BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 pytestmark = [
     pytest.mark.network,

@@ -33,7 +33,7 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.find_coordinator import FindCoordinatorRequest
 from orderwire.net.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 pytestmark = pytest.mark.network
 MAIN = "from orderwire.cli.main import main; main()"

@@ -23,7 +23,7 @@ from orderwire.kafka.generated.describe_configs import (
     DescribeConfigsResource,
 )
 from orderwire.server.broker import BrokerDidNotStart, BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 
 def set_default(address, name, value):

@@ -18,7 +18,7 @@ from polling import DEADLINE_S
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.cluster import command
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 pytestmark = pytest.mark.network
 every_mode = pytest.mark.parametrize("mode", [mode.value for mode in Mode])

@@ -14,7 +14,7 @@ from confluent_kafka.admin import NewTopic
 from orderwire.cli.cluster import command
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.server.broker import BrokerDidNotStart
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 pytestmark = pytest.mark.network
 

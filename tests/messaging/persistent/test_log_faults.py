@@ -37,7 +37,7 @@ from polling import DEADLINE_S
 from orderwire import Participant, PersistenceError, Position, sync
 from orderwire.records.marks import encode_marks
 from orderwire.server.broker import BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 REFUSING = [("cleanup.policy", "compact"), ("max.message.bytes", "100000")]
 

@@ -11,7 +11,7 @@ from confluent_kafka import Consumer, KafkaException, Producer, admin
 from polling import DEADLINE_S
 
 from orderwire.server.broker import BrokerDidNotStart, BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 
 def brokers_of(client):

@@ -24,7 +24,7 @@ from orderwire.kafka.generated.list_partition_reassignments import (
     ListPartitionReassignmentsRequest,
 )
 from orderwire.kafka.generated.metadata import MetadataRequest
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 
 class Reassigning:

@@ -19,7 +19,7 @@ from orderwire.kafka.generated.alter_partition_reassignments import (
     ReassignableTopic,
 )
 from orderwire.net.addresses import split_address
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 from orderwire_lab.chaos.status import HEAL_SECONDS_MAX, ClusterStatus, Place
 from orderwire_lab.chaos.waiting import ChaosFailed
 

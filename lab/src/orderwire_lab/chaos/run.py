@@ -33,10 +33,10 @@ from orderwire.net.zookeeper.server import (
     managed_zookeeper,
 )
 from orderwire.pipeline.analysis.audit.replication_source import read_histories
-from orderwire.server.cluster import ClusterProcess
 from orderwire.trace.errors import TraceError
 from orderwire.trace.replication_events import CommitEvent, Event, StoredEvent
 from orderwire_lab.chaos.clients import Consuming, Producing
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 from orderwire_lab.chaos.disks.deployment import DiskCluster
 from orderwire_lab.chaos.disks.rounds import DiskRounds, DiskViolation
 from orderwire_lab.chaos.evidence import stored_records

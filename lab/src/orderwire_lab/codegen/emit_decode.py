@@ -3,8 +3,8 @@
 import re
 from collections.abc import Callable
 
-from orderwire.kafka.versions import ELEMENT_BYTES, ELEMENT_SLACK_BYTES
 from orderwire_lab.codegen.layout import FIXED, SIZES, Slot, WireLayout
+from orderwire_lab.codegen.versions import ELEMENT_BYTES, ELEMENT_SLACK_BYTES
 
 _RESERVED = frozenset({"data", "at", "size", "n", "end", "stop", "tag", "tags"})
 

@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 from orderwire import kafka
-from orderwire.kafka.versions import DATA_MESSAGES, SERVED, ServedApi
 from orderwire_lab.codegen.definitions import MessageDefinition, Versions, load_message, snake_case
 from orderwire_lab.codegen.emit import HEADER, ModuleWriter
+from orderwire_lab.codegen.versions import DATA_MESSAGES, SERVED, ServedApi
 
 GENERATED = Path(kafka.__file__).with_name("generated")
 

@@ -15,7 +15,7 @@ from polling import DEADLINE_S
 
 from orderwire.broker.metadata.topic_config import TOPIC_KEYS
 from orderwire.server.broker import BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 pytestmark = pytest.mark.needs("maven")
 

@@ -17,7 +17,7 @@ from polling import DEADLINE_S
 from orderwire.broker.log import DiskStorage
 from orderwire.broker.replication.settings import Mode
 from orderwire.server.broker import BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 QUICK = ["--cleaner-interval-ms=100", "--cleaner-keys=20"]
 COMPACT = {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"}

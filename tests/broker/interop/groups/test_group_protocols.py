@@ -24,7 +24,7 @@ from polling import DEADLINE_S
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.generated.delete_topics import DeleteTopicsRequest
 from orderwire.server.broker import BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 OPTIONS = ("--group-consumer-heartbeat-interval-ms=100", "--rebalance-delay-ms=0")
 OFFSETS = "__consumer_offsets"

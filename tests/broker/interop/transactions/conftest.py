@@ -4,7 +4,7 @@ import pytest
 from apache_kafka import running_kafka
 
 from orderwire.server.broker import BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 
 @pytest.fixture(scope="session")

@@ -37,8 +37,8 @@ from orderwire.messaging.total.hub.transactions import HubTransactions
 from orderwire.pipeline.analysis.audit.logs import audit_log
 from orderwire.records.records import decode_header
 from orderwire.server.broker import BrokerProcess
-from orderwire.server.cluster import ClusterProcess
 from orderwire.spool.failures import AppendDeniedError
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 pytestmark = pytest.mark.network
 

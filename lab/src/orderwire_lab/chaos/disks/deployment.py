@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-def
 
 from orderwire.demo.evidence import folder_name, partition_folder
 from orderwire.server.broker import BrokerProcess
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 from orderwire_lab.chaos.evidence import lost_offsets
 from orderwire_lab.chaos.processes import suspended
 from orderwire_lab.chaos.status import ClusterStatus, Place, Replicas

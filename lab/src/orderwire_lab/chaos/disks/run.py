@@ -24,7 +24,7 @@ from confluent_kafka import KafkaException
 
 from orderwire.base import OrderwireError, stream
 from orderwire.broker.replication.settings import Mode
-from orderwire.server.cluster import ClusterProcess
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 from orderwire_lab.chaos.disks.deployment import DiskCluster, DiskDeployment, Standalone
 from orderwire_lab.chaos.disks.rounds import TRACED, TRANSACTIONAL, DiskRounds, Subject
 from orderwire_lab.chaos.disks.syscalls import (
