@@ -14,7 +14,7 @@ from orderwire.broker.retention_clock import RetentionClock, Uptime
 
 START = Instant(1_700_000_000 * NS_PER_S)
 YEAR_LATER = Instant(START + 365 * 86_400 * NS_PER_S)
-FIXTURES = Path(__file__).parents[2] / "messaging/persistent"
+FIXTURES = Path(__file__).parents[2] / "records"
 RELEASED = [json.loads((FIXTURES / f"format-{n}.json").read_bytes())["position"] for n in (1, 2)]
 
 

@@ -167,7 +167,7 @@ async def test_a_start_at_old_records_without_a_commit_is_reported(orderwire_bro
 
 
 def test_the_stored_formats_are_read_and_written_unchanged():
-    stored = json.loads((Path(__file__).parent / "position-3.json").read_bytes())
+    stored = json.loads((Path(__file__).parents[2] / "records/position-3.json").read_bytes())
     reference = marks.Pages.decode(stored["reference"])
     assert reference.groups("billing") == list(stored["pages"])
     text = reference.join(list(stored["pages"].values()))
