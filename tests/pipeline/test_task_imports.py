@@ -24,7 +24,6 @@ TASK_MODULES = (
     "pipeline.queries.order.slices",
     "pipeline.queries.order.spark_parts",
     "pipeline.queries.order.tasks",
-    "pipeline.analysis.sweep",
     "pipeline.analysis.text",
     "pipeline.ingestion.typed.latest.index",
     "pipeline.ingestion.typed.latest.ranking",
@@ -39,13 +38,15 @@ TASK_MODULES = (
     "pipeline.ingestion.typed.rewrites",
     "pipeline.ingestion.typed.task",
     "pipeline.ingestion.typed.upsert_tasks",
-    "verify.external.evidence",
-    "verify.replicated.audit",
+    "audit.external.evidence",
+    "audit.replicated.audit",
 )
 
 
 def test_tasks_need_no_other_library():
-    graph = grimp.build_graph("orderwire", include_external_packages=True, cache_dir=None)
+    graph = grimp.build_graph(
+        "orderwire", "orderwire_lab", include_external_packages=True, cache_dir=None
+    )
     graph.remove_import(importer="orderwire", imported="orderwire.participant")  # lazy
     graph.remove_module("orderwire.pipeline.log.java_settings")  # key stores: on the driver
     storage = "orderwire.pipeline.storage"  # only the driver checks the files that tasks report
@@ -54,19 +55,17 @@ def test_tasks_need_no_other_library():
     for encoding in ("avro", "cdr_bulk", "protobuf"):
         graph.remove_module(f"orderwire.pipeline.decoding.encodings.{encoding}")
     graph.remove_module("orderwire.pipeline.decoding.formats.debezium.avro")
-    graph.remove_module(
-        "orderwire.records.schemas.python_types.models"
-    )  # only for a program's own class
+    # Only for a program's own class.
+    graph.remove_module("orderwire.records.schemas.python_types.models")
     frames = "orderwire.pipeline.source.frames"  # they need an installation
     for module in (*graph.find_children(frames), frames):
         graph.remove_module(module)
     for library in ("mcap", "lz4", "zstandard"):  # an ingest of bags sends them
         graph.remove_module(library)
-    allowed = {"orderwire", "py4j", "pyspark", "scipy", *_LIBRARIES, *_REQUIRED}
-    for module in TASK_MODULES:
-        used = {
-            name.partition(".")[0] for name in graph.find_upstream_modules(f"orderwire.{module}")
-        }
+    allowed = {"orderwire", "orderwire_lab", "py4j", "pyspark", "scipy", *_LIBRARIES, *_REQUIRED}
+    modules = [f"orderwire.{module}" for module in TASK_MODULES]
+    for module in (*modules, "orderwire_lab.experiments.sweep"):
+        used = {name.partition(".")[0] for name in graph.find_upstream_modules(module)}
         assert used - sys.stdlib_module_names - allowed == set(), module
 
 

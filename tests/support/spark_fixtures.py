@@ -1,6 +1,7 @@
 """The one Spark session of a test run, and a fresh checkpoint folder for each test."""
 
 import contextlib
+import os
 import subprocess
 import uuid
 from collections.abc import Callable, Iterator
@@ -33,10 +34,7 @@ NO_DIAGNOSTICS = {
 """By default Spark records the call site of each column expression, and a text of each plan."""
 FEW_ROWS = {"spark.sql.codegen.wholeStage": "false"}
 """Compiling a query takes longer than running it. Commands that start Spark still compile."""
-PRELOADED_WORKERS = {
-    "spark.python.daemon.module": "lake_harness.daemon",
-    "spark.executorEnv.PYTHONPATH": str(Path(__file__).parents[1] / "support"),
-}
+PRELOADED_WORKERS = {"spark.python.daemon.module": "lake_harness.daemon"}
 """Otherwise each new worker imports pandas, and scans it for garbage after every task."""
 
 
@@ -60,7 +58,10 @@ def spark(
             more |= delta_spark.jvm_settings(delta_jars())
     scratch = tmp_path_factory.mktemp("spark")
     settings = SessionSettings(name="orderwire-tests", scratch=str(scratch), more=more)
-    with spark_session(settings) as session:
+    with contextlib.ExitStack() as stack:
+        with pytest.MonkeyPatch.context() as patch:  # the JVM passes it to every daemon
+            patch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
+            session = stack.enter_context(spark_session(settings))
         yield session
 
 

@@ -116,11 +116,11 @@ class Demo:
             warm_up = await spawn_async(command, self._logs / "imports.log")
             await reap_async(warm_up, READY_SECONDS_MAX)
 
-        brokers: DemoBrokers
-        brokers, _ = await _together(
+        started, _ = await _together(
             DemoBrokers.start(self._folder / "brokers", stack), fill_bytecode_cache()
         )
-        return brokers
+        assert isinstance(started, DemoBrokers)
+        return started
 
     async def _scenes(self, brokers: DemoBrokers) -> dict[str, Any]:
         display, bootstrap = self._display, brokers.cluster.bootstrap

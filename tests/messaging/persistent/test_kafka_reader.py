@@ -20,16 +20,17 @@ def test_only_two_product_modules_assign_partitions():
     root = Path(orderwire.__file__).parent
     for path in root.rglob("*.py"):
         text = path.read_text()
-        if "assign" not in text or "chaos" in path.relative_to(root).parts:
+        if "assign" not in text:
             continue
         for node in ast.walk(ast.parse(text)):
             if isinstance(node, ast.Attribute) and (
                 node.attr == "incremental_assign"
                 or (node.attr == "assign" and "consumer" in ast.unparse(node.value).lower())
             ):
-                found.add(path.name)
+                found.add(path.relative_to(root).as_posix())
     # `JavaProbe` drives the Java client of Spark's connector, whose settings librdkafka lacks.
-    assert found - {"topic_probe.py"} == {"kafka_reader.py", "tail.py"}
+    found.discard("pipeline/log/topic_probe.py")
+    assert found == {"kafka/clients/reader.py", "messaging/persistent/tail.py"}
 
 
 @pytest.fixture

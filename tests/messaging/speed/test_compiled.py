@@ -53,7 +53,7 @@ def test_version_names_the_build():
 
 @pytest.mark.usefixtures("built")
 def test_samples_that_wait_for_the_log_cost_no_garbage_collection():
-    code = "import gc, orderwire.spool.record as r; print(gc.is_tracked(r.Record()))"
+    code = "import gc, orderwire.spool.record as r; print(gc.is_tracked(r.SampleRecord()))"
     assert python("-c", code) == "False\n"
 
 

@@ -29,7 +29,7 @@ from orderwire.pipeline.ingestion.bags import ingest as bags
 from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
 
-LOOP = "orderwire.pipeline.ingestion"
+JOURNAL = "orderwire.pipeline.journal"
 
 
 @pytest.fixture(params=KINDS)
@@ -179,7 +179,7 @@ def test_following_waits_for_the_broker(kind, tmp_path, monkeypatch):
 
 @only("raw", "upsert")
 def test_the_position_survives_its_history_and_does_not_grow(plant, monkeypatch):
-    monkeypatch.setattr(f"{LOOP}.journal.PARTIAL_RECORDS_MAX", 3)
+    monkeypatch.setattr(f"{JOURNAL}.journal.PARTIAL_RECORDS_MAX", 3)
     plant.write(idle := plant.add_topic())
     plant.write(busy := plant.add_topic(), 7)
     plant.ingest(rows_max=1)
@@ -199,7 +199,7 @@ def test_the_position_survives_its_history_and_does_not_grow(plant, monkeypatch)
 
 @only("typed")
 def test_a_lost_position_is_refused(plant, monkeypatch):
-    monkeypatch.setattr(f"{LOOP}.records.PLAIN_TOPICS_MAX", 0)
+    monkeypatch.setattr(f"{JOURNAL}.records.PLAIN_TOPICS_MAX", 0)
     plant.write(plant.add_topic())
     plant.ingest()
     shutil.rmtree(plant.root / "plant/_ingest")

@@ -10,6 +10,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -147,6 +148,8 @@ def spark_session(settings: SessionSettings | None = None) -> Iterator[SparkSess
     """
     settings = settings or SessionSettings()
     check_java()
+    # PySpark checks the version of pandas even for Arrow tables, which it never converts to pandas.
+    warnings.filterwarnings("ignore", "PySpark does not yet fully support pandas", FutureWarning)
     is_default = settings.master == SessionSettings().master and "spark.master" not in settings.more
     master = choose_master(settings.master, is_default=is_default)
     settings = msgspec.structs.replace(settings, master=master)

@@ -255,8 +255,10 @@ class _Run:
         stay = [Member(k) for k in self._members.difference(change.crash, change.leave)]
         leavers = self._leavers | {Member(k): self._epoch(k) for k in change.leave}
         # A member that has completed a leaver's last epoch knows every order that it confirmed.
-        newest = max((self._epoch(each.process) for each in stay), default=None)
-        left = {each for each, last in leavers.items() if newest is not None and last <= newest}
+        left = set()
+        if leavers and stay:  # only selective total order has leavers, and epochs
+            newest = max(self._epoch(each.process) for each in stay)
+            left = {each for each, last in leavers.items() if last <= newest}
         views = [set(map(Member, each)) - left for each in self._open_views]
         return all(not view or 2 * len(view.intersection(stay)) > len(view) for view in views)
 
