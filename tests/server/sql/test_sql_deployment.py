@@ -82,7 +82,7 @@ def test_up_serves_with_the_logins_of_the_console_and_restarts_a_dead_service(tm
         [service] = [p for p in psutil.Process(up.pid).children() if "serve" in p.cmdline()]
         service.kill()
         log = tmp_path / "orderwire-data/sql.log"
-        until(lambda: log.read_text().count(ready["sql"]) == 2)
+        until(lambda: log.read_text().count("serving metrics") == 2)
         with pymysql.connect(user="admin", **login) as client:
             assert fetch(client, "SELECT n FROM t") == [(1,)]
         assert "Traceback" not in log.read_text()
