@@ -48,7 +48,7 @@ from orderwire.messaging.total.group import TotalGroup
 from orderwire.messaging.total.settings import TotalGroupSettings
 from orderwire.messaging.total.sockets.pack import TotalMessage
 from orderwire.messaging.tracing import Trace
-from orderwire.messaging.transport.endpoint import EndpointSettings
+from orderwire.messaging.transport.binding import EndpointSettings
 from orderwire.messaging.writer import Writer
 from orderwire.net.impairment import Impairment
 from orderwire.net.tls import Credentials

@@ -14,8 +14,7 @@ from orderwire.base import NS_PER_MS, NS_PER_S, Instant, RemoteProtocolError, ms
 from orderwire.broker import internal_topics
 from orderwire.broker.consumer_groups.group_model import CommittedOffset, OffsetRecord
 from orderwire.broker.consumer_groups.log_records import encode_record
-from orderwire.broker.coordinators import RELOAD_NS
-from orderwire.broker.internal_topics import build_batches
+from orderwire.broker.internal_topics import RELOAD_NS, build_batches
 from orderwire.broker.log import LogAppended, LogConfig, PartitionLog, Refused
 from orderwire.broker.metadata.cluster import (
     GROUPS_TOPIC,

@@ -24,8 +24,8 @@ from orderwire import (
 )
 from orderwire.cli.main import main
 from orderwire.cli.participant import SamplePrinter
-from orderwire.messaging.discovery.adoption import order_from_key
 from orderwire.messaging.recording import Recording
+from orderwire.messaging.routing.order_keys import order_from_key
 from orderwire.server.broker import BrokerProcess
 from orderwire.sync import Participant
 

@@ -20,12 +20,8 @@ from orderwire.audit.report import AuditReport
 from orderwire.audit.verdict import Verdict
 from orderwire.cli.audit import command
 from orderwire.pipeline.analysis.audit import jobs as audit_jobs
-from orderwire.pipeline.analysis.audit.jobs import (
-    SparkAudit,
-    audit_files,
-    audit_frame,
-    audit_source,
-)
+from orderwire.pipeline.analysis.audit.jobs import audit_files, audit_frame, audit_source
+from orderwire.pipeline.analysis.audit.rounds import SparkAudit
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.trace.reader import write_trace
 from orderwire.trace.schema import arrow_schema, table_from_events

@@ -20,12 +20,8 @@ from orderwire.audit.kernels.survey import SURVEYED, survey
 from orderwire.audit.kernels.violations import VIOLATIONS, merge
 from orderwire.audit.report import AuditReport
 from orderwire.cli.audit import command
-from orderwire.pipeline.analysis.audit.jobs import (
-    SparkAudit,
-    audit_files,
-    audit_frame,
-    audit_source,
-)
+from orderwire.pipeline.analysis.audit.jobs import audit_files, audit_frame, audit_source
+from orderwire.pipeline.analysis.audit.rounds import SparkAudit
 from orderwire.trace.events import Event
 from orderwire.trace.reader import write_trace
 from orderwire.trace.schema import table_from_events

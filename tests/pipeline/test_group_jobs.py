@@ -13,7 +13,8 @@ from orderwire.audit.batch.source import TableSource
 from orderwire.audit.kernels.violations import VIOLATIONS, merge
 from orderwire.audit.report import AuditReport
 from orderwire.pipeline.analysis.audit import jobs as audit_jobs
-from orderwire.pipeline.analysis.audit.jobs import SparkAudit, audit_files, audit_frame
+from orderwire.pipeline.analysis.audit.jobs import audit_files, audit_frame
+from orderwire.pipeline.analysis.audit.rounds import SparkAudit
 from orderwire.trace.reader import write_trace
 from orderwire.trace.schema import table_from_events
 from orderwire.trace.sinks import MemorySink

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from orderwire import DeltaCausal, Fifo, Order, Participant, Topic
-from orderwire.messaging.transport.endpoint import EndpointSettings
+from orderwire.messaging.transport.binding import EndpointSettings
 
 
 def order_of(settings: dict[str, Any]) -> Order:

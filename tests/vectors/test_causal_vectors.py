@@ -13,7 +13,8 @@ from mutants.broken_bounded_twins import BOUNDED_MUTANTS
 from mutants.broken_twins import MUTANTS
 from protocol_harness.judging import broken
 
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire_lab.commands.vectors import command
 from orderwire_lab.oracles.causal import violating_pairs
 from orderwire_lab.oracles.history import rebuild

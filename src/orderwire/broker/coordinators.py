@@ -25,38 +25,20 @@ from orderwire.broker.consumer_groups.log_records import decode_record, encode_r
 from orderwire.broker.consumer_groups.patterns import PatternMatcher
 from orderwire.broker.consumer_groups.responses import group_response
 from orderwire.broker.internal_topics import (
-    RELOAD_NS,
-    SNAPSHOT_FROM_BYTES,
-    SNAPSHOT_PART_BYTES,
     Failed,
     HeldReply,
     ShardHost,
     StateShard,
     StateShards,
-    kept_by_all,
 )
 from orderwire.broker.log import Storage
 from orderwire.broker.log.model import UNLIMITED
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC
-from orderwire.broker.metadata.topics import INTERNAL_CONFIGS as GROUPS_CONFIGS
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import Outcome, Request
 from orderwire.broker.wire.records import KafkaRecord
 from orderwire.kafka.error_codes import ErrorCode
-
-__all__ = [
-    "GROUPS_CONFIGS",
-    "RELOAD_NS",
-    "SNAPSHOT_FROM_BYTES",
-    "SNAPSHOT_PART_BYTES",
-    "Alone",
-    "Coordinator",
-    "Respond",
-    "Shard",
-    "Shards",
-    "kept_by_all",
-]
 
 Respond: TypeAlias = Callable[
     [Request, JoinResult | SyncResult | None], tuple[msgspec.Struct, Failed]

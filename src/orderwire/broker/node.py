@@ -40,13 +40,10 @@ from orderwire.broker.requests import HANDLERS, unsupported_version
 from orderwire.broker.requests.holding import holds
 from orderwire.broker.requests.produce import body_at, produce_single
 from orderwire.broker.security.guard import UNAUTHENTICATED_BYTES_MAX
-from orderwire.broker.standalone_logs import OpenLog
-from orderwire.broker.state import BrokerState, RemoveLogs, log_config
+from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.produce_run import ProduceShape, produce_shape
 from orderwire.kafka.apis import API_BY_KEY, ApiKey
 from orderwire.kafka.codec import skip_tags
-
-__all__ = ["Broker", "GroupCommit", "OpenLog", "RemoveLogs", "log_config"]
 
 _HEAD = Struct(">hhih")
 """API key, version, correlation id, length of the client id (-1: none)."""

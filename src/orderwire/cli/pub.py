@@ -23,7 +23,7 @@ from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit_json, progre
 from orderwire.cli.shell.pubsub import SILENT_WAIT_S, either_name, joined
 from orderwire.cli.shell.running import run_until_stopped
 from orderwire.messaging.control import PERSISTENT, TRANSIENT_LOCAL, VOLATILE
-from orderwire.messaging.discovery.adoption import order_from_key
+from orderwire.messaging.routing.order_keys import order_from_key
 from orderwire.messaging.subscriptions import ANY_DOMAIN, REQUESTS
 from orderwire.net.waiting import first_of
 from orderwire.participant import Fifo, Order, Participant, SelectiveTotal, Topic, Writer

@@ -42,10 +42,11 @@ from orderwire.demo.settings import (
     AnalystSettings,
 )
 from orderwire.pipeline.analysis.audit.audited_ingest import start_audited_ingest
-from orderwire.pipeline.analysis.audit.jobs import SparkAudit, audit_files, audit_source
+from orderwire.pipeline.analysis.audit.jobs import audit_files, audit_source
 from orderwire.pipeline.analysis.audit.live import LiveAudit
 from orderwire.pipeline.analysis.audit.logs import audit_log
 from orderwire.pipeline.analysis.audit.replication import findings_of, history_frame, report_of
+from orderwire.pipeline.analysis.audit.rounds import SparkAudit
 from orderwire.pipeline.analysis.excerpts import delay_histogram, excerpt, news_of_discovery
 from orderwire.pipeline.analysis.metrics import run_metrics
 from orderwire.pipeline.analysis.metrics_model import metric_rows

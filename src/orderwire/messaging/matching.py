@@ -46,8 +46,6 @@ from orderwire.messaging.routing.topic_index import NameIndex
 from orderwire.messaging.subscriptions import ANY_DOMAIN, REQUESTS_DOMAIN, Subscriptions
 from orderwire.records.schemas import Schema
 
-__all__ = ["Absences", "Matching", "Offer", "Outlet", "Subscriber"]
-
 _LOG = logging.getLogger(__name__)
 
 

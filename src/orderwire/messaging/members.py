@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from orderwire.base import GROUP_SIZE_MAX, LocalProtocolError, ProcessId
-from orderwire.messaging.transport.endpoint import Address
 from orderwire.net.addresses import is_loopback, join_address, split_address
+from orderwire.net.datagram import Address
 
 NAME_BYTES_MAX = 64
 

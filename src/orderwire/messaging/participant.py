@@ -76,7 +76,8 @@ from orderwire.messaging.total.group_domain import GroupDomain
 from orderwire.messaging.tracing import Trace
 from orderwire.messaging.transient.transfers import Transfers
 from orderwire.messaging.transient.writer import TransientWriter
-from orderwire.messaging.transport.endpoint import Endpoint, EndpointSettings
+from orderwire.messaging.transport.binding import EndpointSettings
+from orderwire.messaging.transport.endpoint import Endpoint
 from orderwire.messaging.writer import Writer
 from orderwire.net.clock import GroupClock, is_synchronised, shared_origin_ns
 from orderwire.net.deployment import DEFAULT_DOMAIN, Deployment, address_from_environment

@@ -14,9 +14,9 @@ from broker_harness.kafka_raw import RawClient
 from broker_harness.logs import batch
 from polling import DEADLINE_S
 
+from orderwire.broker.commit import GroupCommit
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import StorageError
-from orderwire.broker.node import GroupCommit
 from orderwire.broker.server.limits import BrokerLimits
 from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.settings import BrokerSettings

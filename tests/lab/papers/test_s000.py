@@ -8,10 +8,12 @@ from mutants.broken_twins import IgnoresEpsilon, Mutant, PrintedLiteral
 from protocol_harness.judging import broken
 
 from orderwire.base import Instant, ProcessId, Send, destinations
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm, OrderingSettings
+from orderwire.messaging.causal.core.algorithm import Algorithm
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.jang_delta import JangDelta
 from orderwire.messaging.causal.core.jang_delta_codec import JangDeltaCodec, JangDeltaPdu
 from orderwire.messaging.causal.core.pdu import Delivered, Multicast
+from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire_lab.oracles.history import rebuild
 from orderwire_lab.sim.causal.schedule import ReplayedSchedule, Schedule, ScheduledSend, replay
 from orderwire_lab.sim.vectors import check_paths

@@ -14,9 +14,11 @@ from protocol_harness.judging import broken
 
 from orderwire.base import Indicate, Instant, ProcessId, members_of
 from orderwire.messaging.causal.baselines.fixed_delay import FixedDelay
+from orderwire.messaging.causal.core.algorithm import Algorithm
 from orderwire.messaging.causal.core.bounded_jang_codec import NO_FLOOR
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm, OrderingSettings
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.pdu import Delivered
+from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire_lab.oracles.causal import (
     check_causal_order,
     check_delta_causal_order,

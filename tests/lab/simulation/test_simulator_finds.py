@@ -9,7 +9,8 @@ from mutants.broken_twins import MUTANTS, Mutant
 
 from orderwire.audit.verdict import Verdict
 from orderwire.base import ms, us
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire_lab.sim.causal.run import simulate
 from orderwire_lab.sim.causal.scenario import LivenessPhase, Scenario, Workload

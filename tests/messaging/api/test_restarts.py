@@ -24,7 +24,7 @@ from orderwire import (
     Writer,
     Written,
 )
-from orderwire.messaging.transport.endpoint import EndpointSettings
+from orderwire.messaging.transport.binding import EndpointSettings
 
 pytestmark = pytest.mark.network
 

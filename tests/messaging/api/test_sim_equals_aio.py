@@ -51,8 +51,9 @@ from orderwire.base import (
     us,
     write_input,
 )
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.pdu import Delivered, Discarded, Multicast, OrderingCommand
+from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.transport.endpoint import Endpoint
 from orderwire.messaging.transport.host import ChannelHost
 from orderwire.net.clock import GroupClock

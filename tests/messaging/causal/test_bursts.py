@@ -12,8 +12,9 @@ from orderwire.messaging.causal.core.bursts import (
     messages_of,
     split,
 )
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.pdu import Burst, Delivered, DiscardReason, Multicast
+from orderwire.messaging.causal.core.settings import OrderingSettings
 
 START = 1_800_000_000_000_000_000
 

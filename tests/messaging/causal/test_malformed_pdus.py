@@ -31,10 +31,11 @@ from orderwire.messaging.causal.baselines.predecessor_sets import PredecessorSet
 from orderwire.messaging.causal.baselines.rodrigues_deadline import RodriguesDeadlinePdu
 from orderwire.messaging.causal.baselines.tags_codec import EntriesPdu, MatrixPdu, PairsPdu
 from orderwire.messaging.causal.core.bounded_jang_codec import NO_FLOOR, BoundedJangPdu
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.fifo import FifoPdu
 from orderwire.messaging.causal.core.jang_delta_codec import JangDeltaPdu
 from orderwire.messaging.causal.core.pdu import Multicast, Sent
+from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import encode_head
 
 SMALL = OrderingSettings(members=5, lifetime_ns=ms(250), max_cb=3)

@@ -18,12 +18,8 @@ from orderwire.base import (
     probes,
     us,
 )
-from orderwire.messaging.causal.core.catalog import (
-    ALGORITHMS,
-    Algorithm,
-    OrderingSettings,
-    algorithm,
-)
+from orderwire.messaging.causal.core.algorithm import Algorithm
+from orderwire.messaging.causal.core.catalog import ALGORITHMS, algorithm
 from orderwire.messaging.causal.core.jang_delta import JangDelta
 from orderwire.messaging.causal.core.jang_delta_codec import JangDeltaPdu
 from orderwire.messaging.causal.core.pdu import (
@@ -34,6 +30,7 @@ from orderwire.messaging.causal.core.pdu import (
     Multicast,
     Sent,
 )
+from orderwire.messaging.causal.core.settings import OrderingSettings
 
 SETTINGS = OrderingSettings(members=3, lifetime_ns=ms(100), epsilon_ns=ms(1))
 ENTRIES = pytest.mark.parametrize("entry", ALGORITHMS.values(), ids=lambda entry: entry.name)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from orderwire.base import Destinations, ProcessId, RemoteProtocolError, destinations
 from orderwire.base.wire import encode_varint
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.fifo import FifoCodec, FifoPdu, incarnation_of
 from orderwire.messaging.causal.core.jang_delta_codec import (
     ControlLayout,
@@ -18,6 +18,7 @@ from orderwire.messaging.causal.core.jang_delta_codec import (
     join_waits,
     printed_bytes,
 )
+from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.unordered import UnorderedCodec, UnorderedPdu
 from orderwire.messaging.causal.core.wire import (
     FRONT_BYTES,

@@ -32,8 +32,9 @@ from orderwire.messaging.causal.baselines.tags_codec import (
     turned_round,
     waits_for,
 )
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.pdu import Multicast
+from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import FRONT_BYTES, encode_head
 
 ME = ProcessId(0)

@@ -12,11 +12,12 @@ from protocol_harness.endpoints import Log, endpoints, run, until
 from orderwire.base import Instant, LocalProtocolError, ProcessId, Via, ms
 from orderwire.messaging.transport import channel as channel_module
 from orderwire.messaging.transport import presence as presence_module
-from orderwire.messaging.transport.channel import PDU_BYTES_MAX
-from orderwire.messaging.transport.endpoint import Endpoint, EndpointSettings
+from orderwire.messaging.transport.binding import EndpointSettings
+from orderwire.messaging.transport.endpoint import Endpoint
 from orderwire.messaging.transport.frames import HEAD, HEAD_BYTES, DatagramKind
 from orderwire.messaging.transport.roundtrip import SILENT_PINGS
 from orderwire.messaging.transport.stream import StreamHello
+from orderwire.messaging.transport.streaming import PDU_BYTES_MAX
 from orderwire.net.impairment import Impairment
 
 pytestmark = pytest.mark.network

@@ -28,8 +28,9 @@ from orderwire.base import (
     ms,
     us,
 )
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.pdu import Delivered, Discarded, Multicast
+from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.transport.endpoint import Endpoint
 from orderwire.messaging.transport.frames import HEAD, DatagramKind, Range
 from orderwire.messaging.transport.host import ChannelHost

@@ -8,7 +8,7 @@ from protocol_harness.two_links import pair
 
 from orderwire.base import RemoteProtocolError, ms
 from orderwire.messaging.transport import frames, inbound, segments
-from orderwire.messaging.transport.endpoint import EndpointSettings
+from orderwire.messaging.transport.binding import EndpointSettings
 from orderwire.messaging.transport.frames import AckReport, DatagramKind, Range, Way
 from orderwire.net.impairment import Impairment
 

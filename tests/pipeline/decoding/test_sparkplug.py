@@ -30,6 +30,7 @@ from registry_harness.sparkplug import (
 )
 from registry_harness.sparkplug_sessions import REORDERINGS, delayed, sessions, shuffled
 
+from orderwire.base.names import topic_name
 from orderwire.pipeline.decoding.formats.sparkplug.births import arrival
 from orderwire.pipeline.decoding.formats.sparkplug.format import Sparkplug
 from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows
@@ -41,7 +42,6 @@ from orderwire.pipeline.ingestion.typed.task import DecodeTask
 from orderwire.pipeline.log.arrow import record_batches
 from orderwire.pipeline.log.offsets import TopicPartition
 from orderwire.recorder.mqtt.sparkplug import NodeSequences
-from orderwire.recorder.names import topic_name
 from orderwire.recorder.report import Report
 from orderwire.records.names import kafka_name
 from orderwire.records.records import HEADER, RecordHeader, encode_header, with_correction

@@ -3,10 +3,10 @@
 import pytest
 from lake_harness.memory_client import MemoryClient, MemoryMessage
 
+from orderwire.base.names import topic_name
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.ingestion import topic_source
 from orderwire.pipeline.log.offsets import TopicPartition
-from orderwire.recorder.names import topic_name
 from orderwire.records.names import ALIASES_TOPIC, kafka_name
 
 LONG = "num/" + "ж" * 40 + "/temp"

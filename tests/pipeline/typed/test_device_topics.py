@@ -13,10 +13,10 @@ from loopback import free_members
 from registry_harness.sparkplug import metric, payload
 
 from orderwire import Fifo, Persistent, Topic
+from orderwire.base.names import topic_name
 from orderwire.cli.main import main
 from orderwire.pipeline import Lake
 from orderwire.pipeline.spark import session
-from orderwire.recorder.names import topic_name
 from orderwire.records.names import kafka_name
 from orderwire.sync import Participant
 

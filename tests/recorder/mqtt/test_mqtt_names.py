@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orderwire import Fifo, LocalProtocolError, Sample, Topic
+from orderwire.base.names import topic_name
 from orderwire.cli.main import main
 from orderwire.recorder.mqtt.echoes import Echoes
 from orderwire.recorder.mqtt.names import (
@@ -20,7 +21,6 @@ from orderwire.recorder.mqtt.names import (
     to_mqtt,
 )
 from orderwire.recorder.mqtt.properties import headers_of, properties_of
-from orderwire.recorder.names import topic_name
 
 LEVELS = st.lists(st.sampled_from([*"a *%$ü\u00a0", "20", "25", "%20"]), max_size=4).map("".join)
 

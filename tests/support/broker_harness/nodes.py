@@ -6,9 +6,10 @@ from random import Random
 from typing import Any
 
 from orderwire.base import NS_PER_MS, Instant
+from orderwire.broker.commit import GroupCommit
 from orderwire.broker.log import LogConfig, MemoryStorage, PartitionLog, Storage
 from orderwire.broker.metadata.topics import KafkaTopic
-from orderwire.broker.node import Broker, GroupCommit
+from orderwire.broker.node import Broker
 from orderwire.broker.ports import DoAside
 from orderwire.broker.repair.opening import open_log
 from orderwire.broker.replies import Client, Outcome, Reply

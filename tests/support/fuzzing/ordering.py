@@ -5,8 +5,9 @@ from contextlib import suppress
 
 from fuzzing.examples import example
 from orderwire.base import Send, ms
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.pdu import Multicast
+from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.total.core.pdu import Data, Pdu
 from orderwire.messaging.total.core.st_codec import PLAIN_MEMBERS_MAX, HeaderLost, TachikawaSTCodec
 

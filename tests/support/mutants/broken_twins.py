@@ -13,7 +13,7 @@ from orderwire.messaging.causal.baselines.jang_delta_reference import (
     ControlInformation,
     JangDeltaReference,
 )
-from orderwire.messaging.causal.core.catalog import Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
 from orderwire.messaging.causal.core.causal_node import CausalPdu
 from orderwire.messaging.causal.core.jang_delta_codec import Entries, JangDeltaPdu
 from orderwire.messaging.causal.core.pdu import DiscardReason, Ordering

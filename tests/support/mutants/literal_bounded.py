@@ -11,7 +11,7 @@ from mutants.broken_twins import AnyCodec
 
 from orderwire.base import Effects, Instant, ProcessId, Send
 from orderwire.messaging.causal.baselines.jang_delta_reference import JangDeltaReference
-from orderwire.messaging.causal.core.catalog import Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
 from orderwire.messaging.causal.core.jang_delta_codec import JangDeltaPdu
 from orderwire.messaging.causal.core.pdu import OrderingCommand
 from orderwire.messaging.causal.core.settings import OrderingSettings

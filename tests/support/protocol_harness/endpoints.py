@@ -9,8 +9,9 @@ from msgspec.structs import replace
 from polling import Poller
 
 from orderwire.base import Instant, ProcessId
+from orderwire.messaging.transport.binding import EndpointSettings
 from orderwire.messaging.transport.channel import Channel
-from orderwire.messaging.transport.endpoint import Endpoint, EndpointSettings
+from orderwire.messaging.transport.endpoint import Endpoint
 from orderwire.net.impairment import Fates, Impairment
 
 ResultT = TypeVar("ResultT")

@@ -3,7 +3,7 @@
 from typing import Any
 
 from orderwire.audit.verdict import Check, Verdict
-from orderwire.messaging.causal.core.catalog import Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
 from orderwire.trace.events import EventKind
 from orderwire_lab.oracles.causal import check_causal_order, check_delta_causal_order
 from orderwire_lab.oracles.delta import (

@@ -12,7 +12,7 @@ from orderwire.base import Instant, ProcessId, RemoteProtocolError, ms
 from orderwire.messaging.transport import frames, segments
 from orderwire.messaging.transport.frames import HEAD, HEAD_BYTES, DatagramKind, Range
 from orderwire.messaging.transport.link import Lane, Link
-from orderwire.messaging.transport.outbound import Packet
+from orderwire.messaging.transport.packet import Packet
 
 Fate = Callable[[int, int, bytes], Sequence[int]]
 """Sender, index of the datagram in this run, the datagram → delay of each copy."""

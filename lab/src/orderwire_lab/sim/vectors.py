@@ -12,7 +12,8 @@ import msgspec
 
 from orderwire.base import parsed
 from orderwire.base.text import decode_text
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.total.core.tachikawa_st import TachikawaST
 from orderwire_lab.sim.causal.vectors import (
     EXACT,

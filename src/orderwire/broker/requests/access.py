@@ -8,7 +8,7 @@ from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.replies import NS_PER_FAILED_LOGIN, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
 from orderwire.broker.requests.configs import outcome
-from orderwire.broker.requests.permission import Operation, may_cluster
+from orderwire.broker.requests.permission import may_cluster
 from orderwire.broker.security.acls import (
     BINDINGS_MAX,
     Binding,
@@ -53,6 +53,7 @@ from orderwire.kafka.generated.describe_user_scram_credentials import (
 )
 from orderwire.kafka.generated.sasl_authenticate import SaslAuthenticateResponse
 from orderwire.kafka.generated.sasl_handshake import SaslHandshakeResponse
+from orderwire.kafka.operations import Operation
 
 _WAIT_MS = 30_000
 _NO_GUARD = Refusal(ErrorCode.SECURITY_DISABLED, "ACLs need a broker started with --authorize")

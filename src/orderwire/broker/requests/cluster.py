@@ -24,8 +24,6 @@ from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import made_by_itself
 from orderwire.broker.requests.permission import (
-    Operation,
-    ResourceType,
     authorized_operations,
     may_create,
     may_group,
@@ -33,6 +31,7 @@ from orderwire.broker.requests.permission import (
     may_topic,
 )
 from orderwire.broker.requests.transactions import init_transactions, transactions_refusal
+from orderwire.broker.security.acls import ResourceType
 from orderwire.broker.state import BrokerState
 from orderwire.broker.transactions.model import TRANSACTIONS_TOPIC
 from orderwire.kafka.api import Api
@@ -62,6 +61,7 @@ from orderwire.kafka.generated.metadata import (
     MetadataResponsePartition,
     MetadataResponseTopic,
 )
+from orderwire.kafka.operations import Operation
 
 _Described: TypeAlias = Callable[[KafkaTopic], MetadataResponseTopic]
 

@@ -28,7 +28,7 @@ from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.admin import entries
 from orderwire.broker.requests.admin.listeners import listener_entries
 from orderwire.broker.requests.changes import Part, carried_out, of_the_cluster
-from orderwire.broker.requests.permission import Operation, may_cluster, may_topic
+from orderwire.broker.requests.permission import may_cluster, may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
@@ -48,6 +48,7 @@ from orderwire.kafka.generated.list_config_resources import (
     ConfigResource,
     ListConfigResourcesResponse,
 )
+from orderwire.kafka.operations import Operation
 
 ALTER_WAIT_MS = 30_000
 

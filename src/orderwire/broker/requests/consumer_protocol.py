@@ -13,7 +13,7 @@ from orderwire.broker.consumer_groups.group_model import (
 from orderwire.broker.consumer_groups.patterns import pattern_error
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.groups import coordinator_for, group_operations, warn_of_limit
-from orderwire.broker.requests.permission import Operation, may_topic
+from orderwire.broker.requests.permission import may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.kafka.generated import consumer_group_describe as describe
@@ -22,6 +22,7 @@ from orderwire.kafka.generated.consumer_group_heartbeat import (
     ConsumerGroupHeartbeatResponse,
     TopicPartitions,
 )
+from orderwire.kafka.operations import Operation
 
 
 def consumer_group_heartbeat(

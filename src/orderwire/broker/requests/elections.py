@@ -11,7 +11,7 @@ from orderwire.broker.replica_manager.unclean_election import put_in_place
 from orderwire.broker.replication.view import PartitionView
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
-from orderwire.broker.requests.permission import Operation, may_cluster
+from orderwire.broker.requests.permission import may_cluster
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.elect_leaders import (
@@ -19,6 +19,7 @@ from orderwire.kafka.generated.elect_leaders import (
     PartitionResult,
     ReplicaElectionResult,
 )
+from orderwire.kafka.operations import Operation
 
 _PREFERRED = 0
 _UNCLEAN = 1

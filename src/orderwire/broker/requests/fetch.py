@@ -12,7 +12,7 @@ from orderwire.broker.partitions import Partition
 from orderwire.broker.repair.reading import committed_end, committed_limit, has_doubts
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply, reply_of_parts
-from orderwire.broker.requests.permission import Operation, may_topic, unseen_topic
+from orderwire.broker.requests.permission import may_topic, unseen_topic
 from orderwire.broker.response_errors import RESPONSE_ERRORS
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.batch import HEADER_BYTES
@@ -25,6 +25,7 @@ from orderwire.kafka.generated.fetch import (
     PartitionData,
     encode_fetch_response_parts,
 )
+from orderwire.kafka.operations import Operation
 from orderwire.kafka.parts import Part
 
 CHECKED_BATCHES_MAX = 16_384

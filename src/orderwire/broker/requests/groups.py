@@ -16,12 +16,11 @@ from orderwire.broker.consumer_groups.group_model import (
     SyncResult,
 )
 from orderwire.broker.consumer_groups.responses import join_response, sync_response
-from orderwire.broker.coordinators import Coordinator, kept_by_all
+from orderwire.broker.coordinators import Coordinator
+from orderwire.broker.internal_topics import kept_by_all
 from orderwire.broker.log import Refused
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.permission import (
-    Operation,
-    ResourceType,
     authorized_operations,
     may,
     may_cluster,
@@ -29,6 +28,7 @@ from orderwire.broker.requests.permission import (
     may_topic,
 )
 from orderwire.broker.requests.verification import after_verification
+from orderwire.broker.security.acls import ResourceType
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.kafka.generated.delete_groups import DeletableGroupResult, DeleteGroupsResponse
@@ -63,6 +63,7 @@ from orderwire.kafka.generated.txn_offset_commit import (
     TxnOffsetCommitResponsePartition,
     TxnOffsetCommitResponseTopic,
 )
+from orderwire.kafka.operations import Operation
 
 _NO_OFFSET = -1
 _LATEST_NS = (1 << 63) - 1

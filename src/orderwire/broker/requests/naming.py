@@ -8,10 +8,11 @@ from orderwire.broker.metadata.topics import name_error
 from orderwire.broker.replica_manager.metadata_wait import Named
 from orderwire.broker.replies import Request
 from orderwire.broker.requests.configs import Resource
-from orderwire.broker.requests.permission import Operation, may_topic
+from orderwire.broker.requests.permission import may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
+from orderwire.kafka.operations import Operation
 
 _KEY_TYPE_GROUP = 0
 _PREFERRED = 0

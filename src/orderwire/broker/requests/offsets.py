@@ -13,7 +13,7 @@ from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, re
 from orderwire.broker.requests.changes import Part, carried_out, of_the_cluster
 from orderwire.broker.requests.fetch import READ_COMMITTED
 from orderwire.broker.requests.loss_search import search_losses
-from orderwire.broker.requests.permission import Operation, may_topic
+from orderwire.broker.requests.permission import may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import RETRIED_AT_ONCE, ErrorCode
 from orderwire.kafka.generated.delete_records import (
@@ -32,6 +32,7 @@ from orderwire.kafka.generated.offset_for_leader_epoch import (
     OffsetForLeaderEpochResponse,
     OffsetForLeaderTopicResult,
 )
+from orderwire.kafka.operations import Operation
 
 _DELETION_WAIT_MS = 20_000
 _NOT_AUTHORIZED = ErrorCode.TOPIC_AUTHORIZATION_FAILED

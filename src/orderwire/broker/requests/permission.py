@@ -6,22 +6,6 @@ from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.operations import Operation
 
-__all__ = [
-    "FORBIDDEN",
-    "Operation",
-    "ResourceType",
-    "authorized_operations",
-    "may",
-    "may_cluster",
-    "may_create",
-    "may_group",
-    "may_produce_somewhere",
-    "may_topic",
-    "may_transaction",
-    "unseen_topic",
-]
-
-
 FORBIDDEN = (ErrorCode.TOPIC_AUTHORIZATION_FAILED,)
 """The errors that are reported even if the topic exists."""
 _CONFIGS = (Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS)

@@ -16,7 +16,6 @@ from orderwire.broker.replies import RETRY_DELAY_NS, Client, Outcome, Reply, Req
 from orderwire.broker.requests.changes import made_by_itself
 from orderwire.broker.requests.permission import (
     FORBIDDEN,
-    Operation,
     may_create,
     may_topic,
     may_transaction,
@@ -53,6 +52,7 @@ from orderwire.kafka.generated.produce import (
     TopicProduceData,
     TopicProduceResponse,
 )
+from orderwire.kafka.operations import Operation
 from orderwire.kafka.parts import Buffer
 
 _ACKS = (-1, 0, 1)

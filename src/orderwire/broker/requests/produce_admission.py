@@ -8,9 +8,11 @@ about topics or clients, `fast_path_partition` must return None wherever that ru
 from orderwire.broker.metadata.topics import INTERNAL_TOPICS
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import Client
-from orderwire.broker.requests.permission import Operation, ResourceType, may
+from orderwire.broker.requests.permission import may
+from orderwire.broker.security.acls import ResourceType
 from orderwire.broker.state import BrokerState
 from orderwire.broker.wire.single_produce import BY_ID_FROM
+from orderwire.kafka.operations import Operation
 
 
 def fast_path_partition(

@@ -10,7 +10,7 @@ from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
-from orderwire.broker.requests.permission import Operation, may_cluster
+from orderwire.broker.requests.permission import may_cluster
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.alter_partition_reassignments import (
@@ -23,6 +23,7 @@ from orderwire.kafka.generated.list_partition_reassignments import (
     OngoingPartitionReassignment,
     OngoingTopicReassignment,
 )
+from orderwire.kafka.operations import Operation
 
 _ATTEMPTS_MAX = 8
 """Attempts to change a topic that other brokers are changing too."""

@@ -16,13 +16,14 @@ from orderwire.broker.log.empty import SPAN_MAX, empty_batch
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import Outcome, Reply, Request
 from orderwire.broker.requests.fetch import FetchPlan, failed_partition, fetch
-from orderwire.broker.requests.permission import Operation, may_topic
+from orderwire.broker.requests.permission import may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.broker.stream_fences import matching_records
 from orderwire.broker.wire.batch import walk
 from orderwire.broker.wire.records import KafkaRecord, build_batch
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.fetch import FetchPartition, PartitionData
+from orderwire.kafka.operations import Operation
 from orderwire.kafka.parts import FileSlice
 
 STEP_BYTES = 2 << 20

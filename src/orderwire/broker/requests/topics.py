@@ -15,12 +15,7 @@ from orderwire.broker.requests.changes import (
     warn_of_single_replica,
     with_replicas,
 )
-from orderwire.broker.requests.permission import (
-    Operation,
-    may_create,
-    may_topic,
-    unseen_topic,
-)
+from orderwire.broker.requests.permission import may_create, may_topic, unseen_topic
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.codec import ZERO_UUID
 from orderwire.kafka.error_codes import ErrorCode
@@ -40,6 +35,7 @@ from orderwire.kafka.generated.delete_topics import (
     DeleteTopicsResponse,
     DeleteTopicState,
 )
+from orderwire.kafka.operations import Operation
 
 _REPLICAS = 1
 _TWICE = "the request names topic {!r} more than once"

@@ -9,7 +9,7 @@ from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
-from orderwire.broker.requests.permission import Operation, may_cluster, may_topic, may_transaction
+from orderwire.broker.requests.permission import may_cluster, may_topic, may_transaction
 from orderwire.broker.state import BrokerState
 from orderwire.broker.transactions.model import TxnState
 from orderwire.broker.wire.marker import Marker
@@ -18,6 +18,7 @@ from orderwire.kafka.generated import describe_producers as producers
 from orderwire.kafka.generated import describe_transactions as described
 from orderwire.kafka.generated import list_transactions as listed
 from orderwire.kafka.generated import write_txn_markers as markers
+from orderwire.kafka.operations import Operation
 
 _STATE_NAMES = {state.value for state in TxnState} | {"PrepareEpochFence", "Dead"}
 _ABORT_TIMEOUT_MS = 30_000

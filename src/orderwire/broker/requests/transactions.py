@@ -11,7 +11,7 @@ from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import INTERNAL_TOPICS
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import made_by_itself
-from orderwire.broker.requests.permission import Operation, may_group, may_topic, may_transaction
+from orderwire.broker.requests.permission import may_group, may_topic, may_transaction
 from orderwire.broker.requests.verification import Suspended
 from orderwire.broker.state import BrokerState
 from orderwire.broker.transactions.model import EPOCH_MAX, ID_CHARACTERS_MAX, TRANSACTIONS_TOPIC
@@ -25,6 +25,7 @@ from orderwire.kafka.generated.add_partitions_to_txn import (
 )
 from orderwire.kafka.generated.end_txn import EndTxnResponse
 from orderwire.kafka.generated.init_producer_id import InitProducerIdResponse
+from orderwire.kafka.operations import Operation
 
 _MARKER_WAIT_NS = NS_PER_S
 """EndTxn waits this long for the markers, so that the next transaction need not back off."""

@@ -11,7 +11,7 @@ from orderwire.broker.log.transactions import UNVERIFIED
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import Outcome, Reply, Request
-from orderwire.broker.requests.permission import Operation, may_topic
+from orderwire.broker.requests.permission import may_topic
 from orderwire.broker.state import BrokerState
 from orderwire.broker.transactions.model import Producer, TopicPartition
 from orderwire.broker.wire.batch import HEADER_BYTES, TRANSACTIONAL, BatchHeader, read_header
@@ -19,6 +19,7 @@ from orderwire.broker.wire.single_produce import BY_ID_FROM
 from orderwire.kafka.apis import ApiKey
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.produce import TopicProduceData
+from orderwire.kafka.operations import Operation
 from orderwire.kafka.parts import Buffer
 
 _ADDS_FROM: dict[int, int] = {ApiKey.PRODUCE: 12, ApiKey.TXN_OFFSET_COMMIT: 5}

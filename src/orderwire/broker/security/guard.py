@@ -12,7 +12,7 @@ from orderwire.broker.log.storage import Storage, StorageError
 from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.security.acls import Acls, Binding, ResourceType, decode_rules, encode_rules
 from orderwire.broker.security.credentials import Mechanism
-from orderwire.broker.security.login import ANONYMOUS, Accounts, Login
+from orderwire.broker.security.login import Accounts, Login
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.operations import Operation
 
@@ -211,15 +211,3 @@ class FileSecurityStore:
 
     def _save(self, kept: _Kept) -> None:
         self._files.replace_file(_FILE, msgspec.json.encode(kept))
-
-
-__all__ = [
-    "ANONYMOUS",
-    "Change",
-    "Done",
-    "FileSecurityStore",
-    "Guard",
-    "SecurityDamaged",
-    "SecuritySettings",
-    "SecurityStore",
-]

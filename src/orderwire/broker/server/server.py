@@ -23,12 +23,13 @@ from orderwire.base.files import is_readable_by_all, make_private_directory
 from orderwire.base.open_files import limit, raise_limit
 from orderwire.broker.cluster.advertising import without_wildcard
 from orderwire.broker.cluster.standalone import with_bad_disks
+from orderwire.broker.commit import GroupCommit
 from orderwire.broker.coordination.directory import MetadataMismatch
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import Storage, StorageError, StorageFull, descriptors
 from orderwire.broker.log.checking import CheckedRange
 from orderwire.broker.metadata.topics import KafkaTopic
-from orderwire.broker.node import Broker, GroupCommit
+from orderwire.broker.node import Broker
 from orderwire.broker.parked import Aside
 from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.replica_manager.replicas import OpenReplica, ReplicaOf

@@ -4,13 +4,11 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 
-import pyarrow as pa
 from msgspec.structs import asdict, replace
 
 from orderwire.audit.batch.source import TraceSource
 from orderwire.audit.external.audit import ExternalReport
-from orderwire.audit.external.evidence import FirstViolations, evidence_of
-from orderwire.audit.external.log import EventLog
+from orderwire.audit.external.evidence import FirstViolations
 from orderwire.audit.logs.report import LogReport
 from orderwire.audit.pages.audit_page import (
     DRAWN_CHECKS,
@@ -29,17 +27,10 @@ SHOWN = LISTED_MAX, dict.fromkeys(DRAWN_CHECKS, DRAWN_MAX)
 FILES_NAMED_MAX = 10
 
 
-def write_log_page(
-    path: Path, log: EventLog, report: ExternalReport, violations: pa.Table, notes: Sequence[str]
-) -> None:
-    """Write the report of another system's log."""
-    write_evidence_page(path, evidence_of(log, violations, *SHOWN), report, notes)
-
-
 def write_evidence_page(
     path: Path, evidence: FirstViolations, report: ExternalReport, notes: Sequence[str]
 ) -> None:
-    """Like `write_log_page`, without the whole log."""
+    """Write the report of another system's log."""
     diagrams = Diagrams(evidence.events, report.processes, lambda key: evidence.labels[key.number])
     findings = [
         CheckFindings(

@@ -16,16 +16,6 @@ from orderwire.base import OrderwireError
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, plain_console, progress
 from orderwire.demo.environment import child_environment
 from orderwire.demo.script import MEMBER_NAMES, ScriptError, read_text
-from orderwire.demo.settings import ANALYSIS_SECONDS_MAX, KAFKA_SECONDS_MAX, SPARK_START_SECONDS_MAX
-
-__all__ = [
-    "ANALYSIS_SECONDS_MAX",
-    "KAFKA_SECONDS_MAX",
-    "MEMBERS",
-    "SPARK_START_SECONDS_MAX",
-    "STEP_SECONDS",
-    "command",
-]
 
 MEMBERS = 6
 STEP_SECONDS = 2.0

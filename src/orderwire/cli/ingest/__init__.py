@@ -7,7 +7,6 @@ import click
 from orderwire.cli.ingest import files, history, values
 from orderwire.cli.ingest.checks import check_options
 from orderwire.cli.ingest.service import serving
-from orderwire.cli.ingest.values import FOLLOW_SECONDS as FOLLOW_SECONDS
 from orderwire.cli.options.address import address_option, require_address
 from orderwire.cli.options.client_config import CLIENT_CONFIG, read_properties
 from orderwire.cli.options.paths import StoragePath

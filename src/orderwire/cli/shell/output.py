@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 EXIT_GOOD = 0
 EXIT_FAILED = 1
 """A violation was found, or the work failed."""
-EXIT_USAGE = 2
 
 _CONTROLS = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 

@@ -5,11 +5,8 @@ from collections.abc import Callable, Sequence
 from orderwire.base.patterns import Pattern
 from orderwire.messaging.control import Declare
 from orderwire.messaging.matching import Matching
-from orderwire.messaging.routing.order_keys import order_from_key
 from orderwire.messaging.samples import Sample
 from orderwire.messaging.subscriptions import ANY_DOMAIN
-
-__all__ = ["order_from_key", "watch_writers"]
 
 
 class _Interest:

@@ -71,7 +71,7 @@ from orderwire.messaging.discovery.sockets.local import LocalRegistry, registry_
 from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
 from orderwire.messaging.discovery.trace import DiscoveryJournal, DiscoveryRecorder, run_settings
 from orderwire.messaging.samples import DiscoveryCounters
-from orderwire.messaging.transport.endpoint import Address, Endpoint
+from orderwire.messaging.transport.endpoint import Endpoint
 from orderwire.messaging.transport.stream import TOKEN_BYTES
 from orderwire.net.addresses import (
     interface_to,
@@ -83,6 +83,7 @@ from orderwire.net.addresses import (
 )
 from orderwire.net.clock import GroupClock
 from orderwire.net.connecting import attach_accepted
+from orderwire.net.datagram import Address
 
 if TYPE_CHECKING:
     from orderwire.messaging.discovery.sockets.mdns import MdnsSeeds

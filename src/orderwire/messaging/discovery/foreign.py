@@ -14,8 +14,8 @@ from orderwire.messaging.discovery.core.domains import merged
 from orderwire.messaging.discovery.core.map_codec import decode_map
 from orderwire.messaging.discovery.core.maps import ForeignData
 from orderwire.messaging.discovery.peers import ForeignPeer, Offers, address_of
-from orderwire.messaging.transport.endpoint import Address
 from orderwire.net.addresses import is_wildcard
+from orderwire.net.datagram import Address
 
 _LOG = logging.getLogger(__name__)
 

@@ -23,13 +23,14 @@ from orderwire.messaging.discovery.domain_settings import DEFAULT_LISTEN, Domain
 from orderwire.messaging.discovery.locating import locate
 from orderwire.messaging.discovery.refusals import JoinRefusals, JoinRefusedError
 from orderwire.messaging.samples import DiscoveryCounters
-from orderwire.messaging.transport.endpoint import Address, Endpoint
+from orderwire.messaging.transport.endpoint import Endpoint
 from orderwire.net.addresses import (
     is_loopback,
     join_address,
     looked_up,
     split_address,
 )
+from orderwire.net.datagram import Address
 from orderwire.net.deployment import Deployment, interface_to_any
 from orderwire.net.tls import why_invalid
 

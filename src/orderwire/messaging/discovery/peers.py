@@ -31,8 +31,8 @@ from orderwire.messaging.discovery.core.summaries import (
 )
 from orderwire.messaging.routing.topic_index import NameIndex, PatternIndex
 from orderwire.messaging.subscriptions import REQUESTS_DOMAIN
-from orderwire.messaging.transport.endpoint import Address
 from orderwire.net.addresses import split_address
+from orderwire.net.datagram import Address
 
 LEVEL = "/"
 """The separator of a topic name's levels."""

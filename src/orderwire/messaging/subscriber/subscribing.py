@@ -11,7 +11,6 @@ from orderwire.base import (
 )
 from orderwire.messaging.clocks import Clocks
 from orderwire.messaging.control import PERSISTENT, VOLATILE
-from orderwire.messaging.discovery.adoption import order_from_key
 from orderwire.messaging.discovery.finding import DiscoveryReports
 from orderwire.messaging.domains import Domains
 from orderwire.messaging.drops import DropWatch
@@ -23,6 +22,7 @@ from orderwire.messaging.persistent.endpoints import PersistentEndpoints, reads_
 from orderwire.messaging.process.shared_loop import SharedLoop
 from orderwire.messaging.qos import Order, SelectiveTotal
 from orderwire.messaging.reader import QUEUE_BYTES_MAX, QUEUE_SAMPLES_MAX, Overflow, Reader
+from orderwire.messaging.routing.order_keys import order_from_key
 from orderwire.messaging.serialization import decoder_of_views
 from orderwire.messaging.subscriber.callbacks import Callback, ErrorHandler
 from orderwire.messaging.subscriber.following import (

@@ -27,8 +27,6 @@ from orderwire.messaging.transport.streaming import BURST_BYTES_MAX, PDU_BYTES_M
 from orderwire.net.clock import GroupClock
 from orderwire.net.datagram import SEGMENTED_BYTES_MAX, SEGMENTS_MAX
 
-__all__ = ["PDU_BYTES_MAX", "Channel"]
-
 FULL_BYTES = WAITING_BYTES_MAX // 2
 """A peer's backlog above this makes the channel full, until it falls to a quarter of this."""
 

@@ -42,8 +42,6 @@ from orderwire.net.impairment import DrawnFates, Fates, Impairer, Impairment
 from orderwire.net.tls import Credentials
 from orderwire.net.turn import LoopTurn
 
-__all__ = ["Address", "Channel", "Endpoint", "EndpointSettings"]
-
 CHANNELS_MAX = 0xFFFF
 TAIL_PROBE_S = 0.003
 """Delay of `Link.probe_tails`, so that probes do not compete with the messages and replies."""

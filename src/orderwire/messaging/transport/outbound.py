@@ -26,8 +26,6 @@ from orderwire.messaging.transport.prediction.state import OutboundState
 from orderwire.messaging.transport.segments import HEADER_BYTES as SEGMENT_HEADER_BYTES
 from orderwire.messaging.transport.streaming import StreamSender
 
-__all__ = ["OVERHEAD_BYTES", "LaneOutbound", "Packet"]
-
 WAITING_BYTES_MAX = 16 << 20
 """A lane's send buffer. Overflow drops the oldest packets, or raises if there is no lifetime."""
 

@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from orderwire.base.caches import trim
+from orderwire.base.names import topic_name
 from orderwire.recorder.dds.definitions.learned import LearnedTypes
 from orderwire.recorder.dds.endpoints import Profile
-from orderwire.recorder.names import topic_name
 from orderwire.recorder.report import Report
 from orderwire.records.records import TYPE_TICKET, TYPE_VERIFIED
 from orderwire.records.schemas import Schema, SchemaError

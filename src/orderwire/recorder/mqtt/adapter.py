@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from orderwire.base import NS_PER_S
 from orderwire.base.backoff import Backoff
+from orderwire.base.names import topic_name
 from orderwire.net.addresses import is_loopback, join_address
 from orderwire.participant import Sample
 from orderwire.recorder.adapter import FROM_LOG, Adapter, Selection, is_transient_local
@@ -48,7 +49,6 @@ from orderwire.recorder.mqtt.server_queue import ServerQueue
 from orderwire.recorder.mqtt.sessions import MqttSessions
 from orderwire.recorder.mqtt.sparkplug import NAMESPACE, NodeSequences
 from orderwire.recorder.mqtt.subscription import MqttSubscription
-from orderwire.recorder.names import topic_name
 from orderwire.records.bridged import VIA
 from orderwire.records.durability import TransientLocal
 

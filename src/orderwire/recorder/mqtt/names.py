@@ -6,8 +6,7 @@ from itertools import combinations, permutations
 from urllib.parse import unquote
 
 from orderwire.base import LocalProtocolError
-from orderwire.base.names import LEVELS_MAX
-from orderwire.recorder.names import EMPTY, encode, escape
+from orderwire.base.names import EMPTY, LEVELS_MAX, encode, escape
 
 STRING_BYTES_MAX = 65_535
 _SHARED = re.compile(r"^(\$share/[^/*]+|\$queue)/")

@@ -18,12 +18,12 @@ import msgspec
 
 from orderwire.base import MessageTooLargeError
 from orderwire.base.backoff import Backoff
+from orderwire.base.names import topic_name
 from orderwire.participant import Sample
 from orderwire.recorder.inbound import WRITERS_MAX
 from orderwire.recorder.mqtt.connection import THROTTLING, MqttConnection, Protocol, pack
 from orderwire.recorder.mqtt.names import is_topic, to_mqtt
 from orderwire.recorder.mqtt.properties import TOPIC, properties_of
-from orderwire.recorder.names import topic_name
 from orderwire.recorder.report import Report
 
 SEND_WINDOW = 20

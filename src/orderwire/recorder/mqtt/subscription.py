@@ -10,6 +10,7 @@ import zlib
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 
+from orderwire.base.names import topic_name
 from orderwire.recorder.adapter import Selection
 from orderwire.recorder.mqtt.connection import MqttConnection, Protocol
 from orderwire.recorder.mqtt.copies import INDEX_BITS, LabelledCopies, UnlabelledCopies
@@ -26,7 +27,6 @@ from orderwire.recorder.mqtt.names import (
 )
 from orderwire.recorder.mqtt.packets import MqttMessage
 from orderwire.recorder.mqtt.sessions import MqttSession
-from orderwire.recorder.names import topic_name
 from orderwire.recorder.report import Report
 
 _LOG = logging.getLogger(__name__)

@@ -14,7 +14,8 @@ from orderwire.base import (
     ProcessId,
     write_input,
 )
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.unordered import UnorderedCore
 from orderwire_lab.sim.causal.replay import FAMILY, replay_inputs, replay_line

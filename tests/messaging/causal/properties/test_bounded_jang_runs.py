@@ -31,6 +31,7 @@ from orderwire.base import (
     probes,
     us,
 )
+from orderwire.messaging.causal.core.algorithm import Algorithm
 from orderwire.messaging.causal.core.bounded_jang import BoundedJang
 from orderwire.messaging.causal.core.bounded_jang_codec import (
     BoundedJangCodec,
@@ -38,8 +39,9 @@ from orderwire.messaging.causal.core.bounded_jang_codec import (
     loss_notice,
 )
 from orderwire.messaging.causal.core.bounded_jang_entries import BoundedUndelivered
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm, OrderingSettings
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.pdu import Discarded, Multicast
+from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import encode_head
 from orderwire_lab.oracles.delta import needless_waits
 from orderwire_lab.oracles.history import rebuild

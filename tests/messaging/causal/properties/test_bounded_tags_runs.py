@@ -24,8 +24,9 @@ from orderwire.audit.batch.audit import AuditOptions, audit
 from orderwire.audit.batch.source import TableSource
 from orderwire.base import Indicate, Instant, ProcessId, Send, destinations, ms, probes, us
 from orderwire.messaging.causal.baselines.adelstein_singhal import HOPS
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.pdu import Discarded, Multicast
+from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.trace.events import EventKind
 from orderwire.trace.schema import table_from_events
 from orderwire_lab.oracles.delta import NO_NEEDLESS_WAITING, needless_waits

@@ -23,7 +23,8 @@ from protocol_harness.small_scope import SMALL_SCOPE_SCHEDULES, small_scope
 from sweeps import IS_SWEEP, scaled
 
 from orderwire.base import ms, us
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, OrderingSettings
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
+from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire_lab.sim.causal.measure import MeasurePlan, measure
 from orderwire_lab.sim.causal.scenario import Workload
 from orderwire_lab.sim.causal.schedule import ReplayedSchedule, Schedule, replay

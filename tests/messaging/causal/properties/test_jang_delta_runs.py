@@ -29,7 +29,8 @@ from protocol_harness.small_scope import (
 from sweeps import scaled
 
 from orderwire.base import probes
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.trace.events import EventKind
 from orderwire_lab.oracles.causal import (
     check_causal_order,

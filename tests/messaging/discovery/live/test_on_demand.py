@@ -25,8 +25,8 @@ from orderwire.base import GROUP_SIZE_MAX
 from orderwire.messaging.discovery import connector, first_writes
 from orderwire.messaging.discovery.first_writes import permission_properties
 from orderwire.messaging.routing import control_plane
+from orderwire.messaging.transport.binding import EndpointSettings
 from orderwire.messaging.transport.dialling import MemberDialler
-from orderwire.messaging.transport.endpoint import EndpointSettings
 from orderwire.net.clock import GroupClock
 from orderwire.net.identity import Identity
 

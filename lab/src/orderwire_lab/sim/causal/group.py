@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from orderwire.base import Core, Instant, ProcessId, members_of
-from orderwire.messaging.causal.core.catalog import Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
 from orderwire.messaging.causal.core.pdu import (
     Delivered,
     Discarded,

@@ -10,7 +10,7 @@ from dataclasses import replace
 import msgspec
 
 from orderwire.audit.verdict import Check, Verdict, Violation, conclude
-from orderwire.messaging.causal.core.catalog import Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
 from orderwire.messaging.causal.core.pdu import DiscardReason
 from orderwire.trace.events import Event, EventKind
 from orderwire_lab.oracles.causal import check_causal_order

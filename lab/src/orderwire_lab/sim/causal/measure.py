@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from orderwire.base import Core, Instant, ProcessId, Via, ms, stream
-from orderwire.messaging.causal.core.catalog import Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
 from orderwire.messaging.causal.core.pdu import (
     Delivered,
     DiscardReason,

@@ -10,7 +10,8 @@ import msgspec
 from orderwire.audit.verdict import Verdict
 from orderwire.base import Destinations, Input, ProcessId, ms, probe, stream
 from orderwire.base.probes import hits
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.pdu import Delivered, Multicast, OrderingIndication
 from orderwire.messaging.causal.core.recovery import UNREACHABLE_CHECKS
 from orderwire.trace.events import Event

@@ -14,8 +14,9 @@ from typing import Any
 import msgspec
 
 from orderwire.base import Effects, Indicate, Instant, ProcessId, Send, destinations
-from orderwire.messaging.causal.core.catalog import Algorithm, OrderingSettings
+from orderwire.messaging.causal.core.algorithm import Algorithm
 from orderwire.messaging.causal.core.pdu import Delivered, Discarded, Multicast, Sent
+from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.trace.events import Event, EventKind, RunSettings
 
 EVENTS_MAX = 1_000_000

@@ -11,7 +11,8 @@ import msgspec
 
 from orderwire.audit.verdict import Verdict
 from orderwire.base import GROUP_SIZE_MAX, members_of
-from orderwire.messaging.causal.core.catalog import ALGORITHMS, Algorithm
+from orderwire.messaging.causal.core.algorithm import Algorithm
+from orderwire.messaging.causal.core.catalog import ALGORITHMS
 from orderwire.messaging.causal.core.jang_delta_codec import JangDeltaPdu
 from orderwire_lab.oracles.causal import check_causal_order, check_delta_causal_order
 from orderwire_lab.oracles.delta import (

@@ -12,11 +12,12 @@ from orderwire.broker.quotas import CLIENT_ID, QUOTA_KEYS, REQUEST, USER
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import carried_out
 from orderwire.broker.requests.configs import ALTER_WAIT_MS, outcome
-from orderwire.broker.requests.permission import Operation, may_cluster
+from orderwire.broker.requests.permission import may_cluster
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import alter_client_quotas as alter
 from orderwire.kafka.generated import describe_client_quotas as describe
+from orderwire.kafka.operations import Operation
 
 _EXACT, _DEFAULT, _ANY = range(3)
 """How a filter matches an entity's name."""

@@ -2,7 +2,7 @@
 
 from orderwire.base import Instant
 from orderwire.broker.replies import Outcome, Reply, Request, reply
-from orderwire.broker.requests.permission import Operation, may_cluster
+from orderwire.broker.requests.permission import may_cluster
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.alter_replica_log_dirs import (
@@ -16,6 +16,7 @@ from orderwire.kafka.generated.describe_log_dirs import (
     DescribeLogDirsResult,
     DescribeLogDirsTopic,
 )
+from orderwire.kafka.operations import Operation
 
 
 def _usage(broker: BrokerState) -> tuple[str, int, int]:

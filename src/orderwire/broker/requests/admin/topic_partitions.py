@@ -4,12 +4,8 @@ from orderwire.base import Instant
 from orderwire.broker.metadata.topics import name_error
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.cluster import description
-from orderwire.broker.requests.permission import (
-    Operation,
-    ResourceType,
-    authorized_operations,
-    may_topic,
-)
+from orderwire.broker.requests.permission import authorized_operations, may_topic
+from orderwire.broker.security.acls import ResourceType
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.describe_topic_partitions import (
@@ -22,6 +18,7 @@ from orderwire.kafka.generated.describe_topic_partitions import (
 from orderwire.kafka.generated.describe_topic_partitions import (
     DescribeTopicPartitionsResponseTopic as TopicResult,
 )
+from orderwire.kafka.operations import Operation
 
 PAGE_PARTITIONS_MAX = 2_000
 

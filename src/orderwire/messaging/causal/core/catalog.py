@@ -18,11 +18,7 @@ from orderwire.messaging.causal.core.fifo import FifoCodec, FifoCore
 from orderwire.messaging.causal.core.jang_delta import JangDelta
 from orderwire.messaging.causal.core.jang_delta_codec import JangDeltaCodec
 from orderwire.messaging.causal.core.jang_delta_codec import printed_bytes as jang_printed_bytes
-from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.unordered import UnorderedCodec, UnorderedCore
-
-__all__ = ["ALGORITHMS", "Algorithm", "OrderingSettings", "algorithm"]
-
 
 _BUILT_IN: Mapping[str, Algorithm] = {
     entry.name: entry

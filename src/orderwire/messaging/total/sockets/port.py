@@ -50,7 +50,7 @@ from orderwire.messaging.total.sockets.pdus import (
 )
 from orderwire.messaging.total.sockets.relay import limit_receive_buffer
 from orderwire.messaging.total.sockets.transport import RelayEndpoint, batch_bytes
-from orderwire.messaging.transport.endpoint import EndpointSettings
+from orderwire.messaging.transport.binding import EndpointSettings
 from orderwire.net.addresses import join_address
 from orderwire.net.datagram import Address, open_socket
 from orderwire.net.identity import Identity

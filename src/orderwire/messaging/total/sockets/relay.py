@@ -63,8 +63,7 @@ from orderwire.messaging.total.sockets.transport import (
     RelayEndpoint,
     batch_bytes,
 )
-from orderwire.messaging.transport.binding import listen_on
-from orderwire.messaging.transport.endpoint import EndpointSettings
+from orderwire.messaging.transport.binding import EndpointSettings, listen_on
 from orderwire.messaging.transport.stream import PeerStream, StreamKind
 from orderwire.net.addresses import PORT_MAX
 from orderwire.net.datagram import DATAGRAM_BYTES_MAX, Address, open_socket

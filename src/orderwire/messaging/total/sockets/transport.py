@@ -18,7 +18,8 @@ import time
 from collections import Counter
 
 from orderwire.base import ProcessId, Via
-from orderwire.messaging.transport.endpoint import Endpoint, EndpointSettings
+from orderwire.messaging.transport.binding import EndpointSettings
+from orderwire.messaging.transport.endpoint import Endpoint
 from orderwire.messaging.transport.packet import LARGE_BYTES
 from orderwire.net.addresses import is_loopback
 from orderwire.net.clock import GroupClock

@@ -74,8 +74,6 @@ from orderwire.trace.errors import TraceError
 from orderwire.trace.reader import trace_files
 from orderwire.trace.schema import SINCE
 
-__all__ = ["SparkAudit", "audit_files", "audit_frame", "audit_source"]
-
 EVENTS_PER_TASK = EVENTS_TARGET
 """Minimum events per task, to amortise the cost of starting it."""
 EVENTS_PER_SURVEY = 500_000
