@@ -2,8 +2,10 @@
 
 import traceback
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
+from confluent_kafka import KafkaError, KafkaException
 
 from orderwire.pipeline.decoding.encodings.sources import SchemaReference, SchemaSources
 from orderwire.pipeline.errors import BrokerUnavailableError, SchemaLookupError
@@ -56,6 +58,16 @@ def test_a_wrong_password_is_an_outage_only_after_a_success(tmp_path):
             "sasl.password": "another-word",
         }
         assert waits(failure_of(login)) == (False, True)
+
+
+def test_the_summary_that_all_brokers_are_down_does_not_hide_a_refused_login(monkeypatch):
+    with closing(kafka_client.KafkaClient(NO_BROKER.items())) as client:
+        monkeypatch.setattr(client, "_consumer", Mock())  # so that no real error follows
+        for code in KafkaError._AUTHENTICATION, KafkaError._ALL_BROKERS_DOWN:
+            client._record_error(KafkaError(code))
+        failure = client._unreachable("topics", KafkaException(KafkaError(KafkaError._TRANSPORT)))
+        monkeypatch.undo()
+    assert waits(failure) == (False, True)
 
 
 def test_a_broker_that_fails_during_the_first_schema_lookup_is_an_outage(monkeypatch):

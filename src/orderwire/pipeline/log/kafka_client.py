@@ -521,6 +521,8 @@ class KafkaClient:
     def _record_error(self, error: KafkaError) -> None:
         if error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:  # it never uses its group
             return
+        if error.code() == KafkaError._ALL_BROKERS_DOWN:  # it follows, and would hide, its cause
+            return
         self._last_error = str(error)
         self._is_login_refused = error.code() in _REFUSED_LOGIN
 
