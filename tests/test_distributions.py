@@ -178,7 +178,10 @@ def test_the_laboratory_is_named_and_adds_its_commands(tmp_path, wheels):
         assert "pip install ./lab" in venv.orderwire(command, "--help", status=1)
     venv.install(ROOT / "lab")
     venv.orderwire("vectors", ROOT / "tests/vectors/selective-total")
-    assert list(tmp_path.glob("venv/lib/*/*/orderwire_lab/experiments/figures/s000-fig4.toml"))
+    figures = "orderwire_lab/experiments/figures/*.toml"
+    installed = {path.name for path in tmp_path.glob(f"venv/lib/*/*/{figures}")}
+    assert "s000-fig4.toml" in installed
+    assert installed == {path.name for path in ROOT.glob(f"lab/src/{figures}")}
 
 
 JOIN = """

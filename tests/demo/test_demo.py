@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 from polling import DEADLINE_S
-from release_harness.distributions import GIT, ROOT, Environment, built_wheel, user_variables
+from release_harness.distributions import GIT, Environment, built_wheel, user_variables
 from web_harness.report_tables import assert_replicas_match_json, tables_of
 
 from orderwire.demo.script import default_text
@@ -206,14 +206,6 @@ def test_demo_keeps_every_guarantee_and_leaves_nothing_running(tmp_path, program
         *("discovery", "discovery-pairs", "discovery-traffic", "book"),
     ):
         assert (tmp_path / "my run" / "figures" / f"{figure}.png").read_bytes()[:4] == b"\x89PNG"
-
-
-@pytest.mark.parametrize("program", ["wheel", "git"], indirect=True)
-def test_the_full_distribution_has_the_experiments(tmp_path, program):
-    command = [*program, "lab", "list"]
-    listed = subprocess.check_output(command, cwd=tmp_path, env=user_variables(), text=True)
-    experiments = sorted(path.stem for path in (ROOT / "experiments").glob("*.toml"))
-    assert sorted(line.split()[0] for line in listed.splitlines()) == experiments
 
 
 @pytest.mark.parametrize("moment", [b"starting ZooKeeper", b"... starting Spark"])

@@ -8,7 +8,6 @@ import grimp
 from orderwire.pipeline.spark.shipping import _LIBRARIES, _REQUIRED
 
 TASK_MODULES = (
-    "research.lab.config",
     "pipeline.analysis.audit.external",
     "pipeline.analysis.audit.live",
     "pipeline.analysis.audit.topic_trace",
@@ -41,6 +40,7 @@ TASK_MODULES = (
     "audit.external.evidence",
     "audit.replicated.audit",
 )
+LAB_TASK_MODULES = ("orderwire_lab.experiments.config", "orderwire_lab.experiments.sweep")
 
 
 def test_tasks_need_no_other_library():
@@ -64,7 +64,7 @@ def test_tasks_need_no_other_library():
         graph.remove_module(library)
     allowed = {"orderwire", "orderwire_lab", "py4j", "pyspark", "scipy", *_LIBRARIES, *_REQUIRED}
     modules = [f"orderwire.{module}" for module in TASK_MODULES]
-    for module in (*modules, "orderwire_lab.experiments.sweep"):
+    for module in (*modules, *LAB_TASK_MODULES):
         used = {name.partition(".")[0] for name in graph.find_upstream_modules(module)}
         assert used - sys.stdlib_module_names - allowed == set(), module
 

@@ -124,7 +124,7 @@ async def test_readers_wait_for_a_late_voter(caplog):
         readers = [each.reader(topic) for each in early]
         await until(lambda: all(f"{it.name!r} could not join" in caplog.text for it in early))
         assert "'c': not connected" in caplog.text
-        await all_agree([await group.start("c")], readers, topic)
+        await all_agree([await group.start("c")], readers)  # it may take longer to join
 
 
 @in_a_loop
