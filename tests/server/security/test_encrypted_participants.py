@@ -362,16 +362,19 @@ async def test_the_relay_explains_a_refusal(ca, tmp_path):
 
 
 @in_a_loop
-async def test_only_a_certificate_without_a_name_is_shared_and_uses_a_plain_relay(ca, caplog):
+async def test_a_certificate_without_a_name_is_shared_and_no_certificate_uses_a_plain_relay(ca):
     shared = ca.credentials("members", Identity())
     async with relay_with(None) as (relay, order):
-        settings = TotalGroupSettings(credentials=ca.credentials("ana"))
-        with pytest.raises(TimeoutError, match="the relay needs --tls-cert"):
-            await TotalGroup.join(order.relay, me=0, members=1, settings=settings, wait_s=0.2)
+        for credentials in (ca.credentials("ana"), shared):
+            settings = TotalGroupSettings(credentials=credentials)
+            with pytest.raises(TimeoutError, match="the relay needs --tls-cert"):
+                await TotalGroup.join(order.relay, me=0, members=1, settings=settings, wait_s=0.2)
         assert not relay.counters
-        async with group(ana=shared, ben=shared) as (ana, ben):
-            await exchange(ana, [ben], topic=Topic("chat", order=order))
-    assert "total-order traffic is not encrypted" in caplog.text
+    async with (
+        relay_with(ca.credentials("relay")) as (_, order),
+        group(ana=shared, ben=shared) as (ana, ben),
+    ):
+        await exchange(ana, [ben], topic=Topic("chat", order=order))
 
 
 @in_a_loop

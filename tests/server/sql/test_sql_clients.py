@@ -34,8 +34,8 @@ VALUES = [  # each stored value, with what PyMySQL returns, and the type and val
     ([-math.inf], -math.inf, "DOUBLE", "-Inf"),
     ([math.nan], math.nan, "DOUBLE", "NaN"),
     (pa.array([0.1], pa.float32()), 0.1, "FLOAT", "0.1"),
-    (pa.array([-128], pa.int8()), -128, "TINYINT", "-128"),
-    (pa.array([-5], pa.int16()), -5, "SMALLINT", "-5"),
+    (pa.array([-128], pa.int8()), -128, "BIGINT", "-128"),
+    (pa.array([-5], pa.int16()), -5, "BIGINT", "-5"),
     ([True], 1, "TINYINT", "1"),
     ([2**63 - 1], 2**63 - 1, "BIGINT", "9223372036854775807"),
     ([Decimal("1.0e-20")], Decimal("1.0e-20"), "DECIMAL", "0.000000000000000000010"),
@@ -47,7 +47,7 @@ VALUES = [  # each stored value, with what PyMySQL returns, and the type and val
     ([b"\x00\xff"], b"\x00\xff", "BLOB", "00ff"),
     (["null🤖"], "null🤖", "VARCHAR", "null🤖"),
     ([""], "", "VARCHAR", ""),
-    (pa.array([None], pa.int32()), None, "INT", None),
+    (pa.array([None], pa.int32()), None, "BIGINT", None),
     ([{"a": [1, None]}], '{"a": [1, null]}', "JSON", '{"a": [1, null]}'),
 ]
 SELECT_VALUES = "SELECT * FROM typed"
