@@ -6,7 +6,8 @@ plausible, and what to do with a local time that occurs twice. The parsers raise
 """
 
 import re
-from datetime import UTC, date, datetime, time, timedelta, tzinfo
+from datetime import UTC, date, datetime, timedelta, tzinfo
+from datetime import time as time_of_day
 from decimal import Decimal
 from functools import lru_cache
 from typing import NamedTuple
@@ -152,7 +153,7 @@ def offsets_us(local_us: int, zone: str) -> tuple[int, int]:
 def zone_named(name: str) -> tzinfo:
     """Return a zone of the IANA database, or a fixed offset such as `+01:00`."""
     if re.fullmatch(f"Z|{_OFFSET}", name):
-        return time.fromisoformat(f"00:00{name}").tzinfo or UTC
+        return time_of_day.fromisoformat(f"00:00{name}").tzinfo or UTC
     try:
         return ZoneInfo(name)
     except (LookupError, OSError):
@@ -175,7 +176,7 @@ def _moment(parts: tuple[str, ...], default_zone: str) -> ParsedTime:
             value = value.astimezone(UTC)
         except OverflowError:
             raise ValueError(iso) from None
-        if is_leap and value.time() != time.max:
+        if is_leap and value.time() != time_of_day.max:
             raise ValueError(iso)
     return ParsedTime(value, fraction, is_leap, is_ambiguous)
 
