@@ -25,8 +25,17 @@ from fleet_harness.traffic import BRIDGED, RECORD_MIB, REMOTE, ROBOTS, SCANNING
 from orderwire.net.addresses import split_address
 from orderwire_lab.chaos.wires import Wires
 
+FAST_TLS = (
+    "-XX:TieredStopAtLevel=4",
+    f"-XX:CompilerDirectivesFile={Path(__file__).with_name('optimized_ciphers.json')}",
+    "-XX:CompileCommand=CompileThresholdScaling,com/sun/crypto/provider/*.*,0.05",
+)
+"""Only the optimising compiler uses the processor's AES instructions, as a team's Kafka does.
+
+Without them, each transfer of the 63 MiB point cloud costs a broker several seconds of CPU time.
+"""
 BROKERS = {
-    "apache": partial(ApacheCluster, jvm=(*SMALL_JVM, "-Xmx1g")),
+    "apache": partial(ApacheCluster, jvm=(*SMALL_JVM, "-Xmx1g", *FAST_TLS)),
     "orderwire": OrderwireCluster,
 }
 S3_DELAY_S = 0.02
@@ -160,4 +169,4 @@ class OwnEngines(Fleet):
             assert self.console.poll() is None, self.output("console")
             return condition()
 
-        return Poller(interval_s=0.5).blocking(check, what)
+        return Poller(interval_s=2).blocking(check, what)  # most conditions read from S3
