@@ -1,6 +1,7 @@
 """The SQL service as a process of `orderwire up`, and the options of both commands."""
 
 import json
+import socket
 import subprocess
 import sys
 
@@ -56,6 +57,11 @@ def is_refused(client):
     return False
 
 
+def is_listening(host, port):
+    with socket.socket() as probe:
+        return probe.connect_ex((host, port)) == 0
+
+
 def test_up_serves_with_the_logins_of_the_console_and_restarts_a_dead_service(tmp_path):
     authority, lake = Authority(tmp_path, "plant"), tmp_path / "lake"
     cert, key = authority.issue("server")
@@ -83,6 +89,7 @@ def test_up_serves_with_the_logins_of_the_console_and_restarts_a_dead_service(tm
         service.kill()
         log = tmp_path / "orderwire-data/sql.log"
         until(lambda: log.read_text().count("serving metrics") == 2)
+        until(lambda: is_listening(host, int(port)))
         with pymysql.connect(user="admin", **login) as client:
             assert fetch(client, "SELECT n FROM t") == [(1,)]
         assert "Traceback" not in log.read_text()
