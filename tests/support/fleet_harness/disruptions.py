@@ -99,7 +99,9 @@ def _change_tables(site, say):
         version -= 1
     replace_commit(site.lake / REPLACED, version)
     say(f"another writer has replaced version {version} of {REPLACED}")
-    writer = site.start("writer", None, "fleet_harness.other_writer", site.lake / OPTIMIZED)
+    writer = site.start(
+        "writer", None, "fleet_harness.other_writer", site.lake / OPTIMIZED, is_apart=True
+    )
     _await_alarm(site, alarm_ns)
     site.until(lambda: writer.poll() is not None, "OPTIMIZE does not end")
     assert writer.returncode == 0, site.output("writer")

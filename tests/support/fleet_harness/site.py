@@ -113,15 +113,19 @@ class Fleet:
         assert line, self.output("robots")
         return int(line)
 
-    def start(self, name, core, *arguments, stdout=None, **variables):
-        """Run a Python module."""
+    def start(self, name, core, *arguments, stdout=None, is_apart=False, **variables):
+        """Run a Python module. One that `is_apart` does not share the robots' CPU time.
+
+        It gets a session of its own, and Linux schedules each session as a group.
+        """
         pinned = () if core is None else ("taskset", "--cpu-list", core)
         command = [*map(str, (*pinned, sys.executable, "-m", *arguments))]
         paths = [str(Path(__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
         env = os.environ | {"PYTHONPATH": os.pathsep.join(paths)} | variables
         with (self.folder / f"{name}.txt").open("w") as output:
             pipes = {"stdin": subprocess.PIPE, "stdout": stdout or output, "stderr": output}
-            process = subprocess.Popen(command, env=env, text=True, process_group=0, **pipes)
+            group = {"start_new_session": True} if is_apart else {"process_group": 0}
+            process = subprocess.Popen(command, env=env, text=True, **group, **pipes)
         self._stack.callback(destroy, process)
         self._stack.callback(_stop, process)
         return process
