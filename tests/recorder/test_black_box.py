@@ -6,6 +6,7 @@ import os
 import threading
 import time
 from contextlib import asynccontextmanager
+from tempfile import TemporaryDirectory
 
 import pytest
 from bridge_harness.processes import Bridge, Mosquitto
@@ -287,6 +288,8 @@ def test_fetches_work_in_any_order_and_while_the_robot_is_off(stack, tmp_path, l
     server = Mosquitto(stack, tmp_path)
     options = ["mqtt", f"--url={server.url}", f"--brokers={log}", "--durability=persistent"]
     options += ["--prefix=r4", "--kafka-topic=fleet", "--keep=camera/#", "--keep-mib=1"]
+    # A disk that other tests keep busy for seconds would stall the bridge, which is a gap.
+    options += ["--spool", stack.enter_context(TemporaryDirectory(dir="/dev/shm"))]
     bridge, times = Bridge(stack, tmp_path, *options).wait_for("connected to"), [time.time_ns()]
     for first, stop in (0, 20), (20, 140), (140, 150), (150, 160), (160, 170):
         server.publish("camera/front", lines=[f"{n:<10000}" for n in range(first, stop)])
