@@ -9,6 +9,7 @@ import contextlib
 import ctypes
 import fcntl
 import gc
+import math
 import os
 import socket
 import struct
@@ -106,13 +107,14 @@ def pytest_runtest_makereport(item):
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item):
     yield
-    deadline = time.monotonic() + ENDING_S
+    deadline = math.inf
     # A failed test's traceback keeps its objects alive.
     while (left := _running() - _known) and not item.stash[_FAILED]:
-        item.funcargs.clear()
-        gc.collect()  # producers and admin clients end only when they are freed
         if time.monotonic() > deadline:
             _known.update(left)
             pytest.fail(f"the test left {len(left)} Kafka clients running", pytrace=False)
+        item.funcargs.clear()
+        gc.collect()  # producers and admin clients end only when they are freed
+        deadline = min(deadline, time.monotonic() + ENDING_S)  # collecting may take longer
         time.sleep(0.01)
     _known.update(left)
