@@ -122,8 +122,9 @@ def test_rows_that_the_log_has_lost_need_consent_and_become_a_gap(plant):
     plant.expire(plant.heat, 4)
     for _ in range(2):
         write_both(plant)
-        with pytest.raises(LakeError, match=r"heat lacks rows .* --skip-gaps to take what the log"):
+        with pytest.raises(LakeError, match=r"heat lacks rows .* --skip-gaps to take") as error:
             plant.ingest()
+        assert "[3, 6), whose log now begins at offset 4" in str(error.value)
     assert (plant.lake.rows("heat"), plant.lake.rows("flow")) == (2, 10)
     plant.ingest(skip_gaps=True)
     plant.ingest()

@@ -20,6 +20,7 @@ from orderwire.pipeline.ingestion.fleet.members import FleetTables
 from orderwire.pipeline.ingestion.fleet.table import MissingBatches
 from orderwire.pipeline.ingestion.planner import Planner
 from orderwire.pipeline.journal.records import CommitRecord, CommitRecords
+from orderwire.pipeline.journal.state import IngestCommit
 from orderwire.pipeline.log import offsets
 from orderwire.pipeline.log.exclusion import RecordFilter
 from orderwire.pipeline.log.offsets import OffsetRange, TopicPartition
@@ -33,8 +34,8 @@ class _Past(NamedTuple):
     number: int
     ranges: list[OffsetRange]
     """What the log still has of it."""
-    is_whole: bool
-    """Whether reading these ranges restores all of its records."""
+    loss: str
+    """Why reading these ranges does not restore all of its records; empty if it does."""
 
 
 class RefillRound(NamedTuple):
@@ -99,16 +100,16 @@ class Refill:
         recovery = planner.recovery
         self._batches = self._find_batches(lacks)
         for name, batches in list(self._batches.items()):
-            if all(each.is_whole for each in batches):
+            if not (loss := next((each.loss for each in batches if each.loss), "")):
                 continue
             if recovery.skip_gaps or recovery.accept_deleted_rows:
                 planner.must_commit = planner.ledger.has_lost_tables = True
                 continue
             del self._batches[name]
             error = LakeError(
-                f"table {name} lacks rows that were ingested, and the log no longer has them all. "
-                "Restore the table from a backup; or pass --skip-gaps to take what the log has, or "
-                "--accept-deleted-rows if the table was deleted or restored on purpose"
+                f"table {name} lacks rows that were ingested, and the log no longer has them all: "
+                f"{loss}. Restore the table from a backup; or pass --skip-gaps to take what the "
+                "log has, or --accept-deleted-rows if the table was deleted or restored on purpose"
             )
             self._members.suspend(name, error, awaits_change=True)
         ranges = (each for own in self._batches.values() for past in own for each in past.ranges)
@@ -124,7 +125,7 @@ class Refill:
             if number not in read_ahead:
                 read_ahead = _read_back_from(self._planner.journal.records, number)
             record = read_ahead[number]
-            past = self._past(record) if record else _Past(number, [], is_whole=False)
+            past = self._past(record) if record else _Past(number, [], _unknown_offsets(number))
             earlier = record.fleet.tables if record and record.fleet else {}
             for name in [name for name, at in wanted.items() if at == number]:
                 found[name].append(past)
@@ -132,25 +133,34 @@ class Refill:
         return {name: batches[::-1] for name, batches in found.items()}
 
     def _past(self, record: CommitRecord) -> _Past:
-        planner = self._planner
-        is_whole = record.fleet is not None and not record.fleet.retried
+        is_from_log = record.fleet is not None and not record.fleet.retried
+        loss = "" if is_from_log else _unknown_offsets(record.batch)
         ranges = []
         for read in _ranges_of(record):
-            state = record.topics[read.topic]
-            marks = planner.surveyed.bounds.get(read.topic, {}).get(read.partition)
-            reread_end = state.partitions[read.partition].reread_end
-            # Where a replaced log was read again, the batch has left out the samples it knew.
-            is_same_log = (
-                marks is not None
-                and state.topic_id == planner.states[read.topic].topic_id
-                and reread_end == planner.position(read.where).reread_end
-                and read.start >= (reread_end or 0)
-            )
-            start = max(read.start, marks.low) if marks and is_same_log else read.end
-            is_whole &= start == read.start
+            start, why = self._readable_from(read, record.topics[read.topic])
+            if start > read.start:
+                loss = loss or f"batch {record.batch} read {read}, {why}"
             if start < read.end:
                 ranges.append(read._replace(start=start))
-        return _Past(record.batch, ranges, is_whole)
+        return _Past(record.batch, ranges, loss)
+
+    def _readable_from(self, read: OffsetRange, state: IngestCommit) -> tuple[int, str]:
+        """Return the offset from which a range can be read again, and why none before it can."""
+        planner = self._planner
+        marks = planner.surveyed.bounds.get(read.topic, {}).get(read.partition)
+        if marks is None:
+            return read.end, "which no longer exists or is no longer selected"
+        if state.topic_id != planner.states[read.topic].topic_id:
+            return read.end, "whose topic has been recreated"
+        # Where a replaced log was read again, the batch has left out the samples it knew.
+        reread_end = state.partitions[read.partition].reread_end
+        if reread_end != planner.position(read.where).reread_end or read.start < (reread_end or 0):
+            return read.end, "whose log has been replaced"
+        return max(read.start, marks.low), f"whose log now begins at offset {marks.low}"
+
+
+def _unknown_offsets(number: int) -> str:
+    return f"no commit record names the offsets of batch {number}"
 
 
 def _read_back_from(records: CommitRecords, newest: int) -> dict[int, CommitRecord | None]:
