@@ -44,7 +44,7 @@ from orderwire.broker.replica_manager.flush_gate import FlushGate
 from orderwire.broker.replica_manager.refused_producers import RefusedProducers
 from orderwire.broker.replica_manager.replicas import OpenReplica, Replicas
 from orderwire.broker.replication.effects import Effects
-from orderwire.broker.replication.replica import BrokerReplica
+from orderwire.broker.replication.replica import NOT_LEADER, BrokerReplica
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import ClientEndpoint
 from orderwire.broker.retention_clock import RetentionClock
@@ -399,7 +399,7 @@ class BrokerState:
         if replica is not None:
             assert self.replicas is not None
             if not (replica.takes_produce and self.replicas.is_original(partition)):
-                return Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
+                return NOT_LEADER
         start = partition.log.start_offset
         try:
             done = partition.log.delete_records(before, now // NS_PER_MS, partition.high_watermark)

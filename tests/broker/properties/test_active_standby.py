@@ -171,11 +171,11 @@ class Shrinks(ActiveStandby):
     """Leaves whom it asked ZooKeeper to remove out of account before it has heard of it.  [R5]"""
 
     def _advance_commit(self, now: Instant) -> Effects:
-        view = self._leadership.view
-        if self._leadership.changing and self._requested_isr and view is not None:
-            self._leadership.view = msgspec.structs.replace(view, isr=self._requested_isr)
+        view = self.leadership.view
+        if self.leadership.changing and self._requested_isr and view is not None:
+            self.leadership.view = msgspec.structs.replace(view, isr=self._requested_isr)
             effects = super()._advance_commit(now)
-            self._leadership.view = view
+            self.leadership.view = view
             return effects
         return super()._advance_commit(now)
 

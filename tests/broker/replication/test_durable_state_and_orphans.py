@@ -58,10 +58,9 @@ def test_orphans_wait_until_they_are_taken_off() -> None:
     orphans = Orphans(storage)
     assert [header.base_offset for _, header in orphans.waiting()] == [7, 3, 9, 7]
     assert [orphans.read(where) for where, _ in orphans.waiting()[:3]] == batches
-    assert orphans.kept_bytes == sum(map(len, batches)) + len(placed(7, 2, b"another"))
     where, header = orphans.waiting()[1]
     orphans.take_off(where, header)
-    assert (len(orphans), orphans.found, orphans.settled) == (3, 0, 1)
+    assert len(orphans) == 3
     orphans.sync()
     orphans = Orphans(storage.after_crash(Random(2)))
     assert [header.base_offset for _, header in orphans.waiting()] == [7, 9, 7]

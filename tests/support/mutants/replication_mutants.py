@@ -82,9 +82,7 @@ class Early(ActiveActiveReplica):
     """Ack levels: acks=all is answered as soon as one replica has it."""
 
     def make_original(self, epoch: int) -> ActiveLeader:
-        return _EarlyLeader(
-            epoch, self.member, self.leadership, self.links, self.settings, self.out
-        )
+        return _EarlyLeader(epoch, self.member)
 
 
 class _LeaderOnlyRounds(Rounds):

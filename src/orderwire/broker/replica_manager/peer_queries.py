@@ -14,6 +14,7 @@ from orderwire.broker.ports import (
 from orderwire.broker.replica_manager.lane_ranks import LaneRanks
 from orderwire.broker.replica_manager.metadata_wait import Named, Settling
 from orderwire.broker.replica_manager.unclean_election import log_state
+from orderwire.broker.replication.replica import NOT_LEADER
 from orderwire.kafka.error_codes import ErrorCode
 
 ASK_AGAIN_NS = 25 * NS_PER_MS
@@ -21,7 +22,6 @@ ASK_AGAIN_NS = 25 * NS_PER_MS
 SPREAD_MAX_NS = 60 * NS_PER_S
 """The longest wait for all members to confirm it."""
 _LEADER_REQUESTS = (Question.DELETE_RECORDS, Question.END, Question.HAND_OVER)
-_NOT_LEADER = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
 _TIMED_OUT = Refused(
     ErrorCode.REQUEST_TIMED_OUT, "timed out waiting for all replicas to acknowledge"
 )
@@ -112,14 +112,14 @@ class Questions:
             or not replicas.is_original(partition)
             or not replicas.is_confirmed(partition)
         ):
-            return _NOT_LEADER
+            return NOT_LEADER
         return replica.assigned_end
 
     def hand_over(self, partition: Partition, now: Instant) -> Refused | None:
         """As leader, start a transfer to the preferred replica, or return why it is refused."""
         replicas, replica = self._replicas, partition.replica
         if replica is None or replica.view is None or not replicas.is_original(partition):
-            return _NOT_LEADER
+            return NOT_LEADER
         preferred = replica.view.preferred
         if preferred is None or preferred == replicas.me:
             return Refused(
@@ -146,7 +146,7 @@ class Questions:
         replica = partition.replica
         leader = None if replica is None or replica.view is None else replica.view.original
         if leader is None or leader == self._replicas.me:
-            done(_NOT_LEADER)
+            done(NOT_LEADER)
         else:
             cluster = self._replicas.cluster
             cluster.ask(leader, Question.END, partition.of, partition.index, 0, done)
@@ -162,7 +162,7 @@ class Questions:
         broker, offset = self._broker, partition.high_watermark if before == -1 else before
 
         def delete(later: Instant) -> None:
-            result: int | Refused = _NOT_LEADER
+            result: int | Refused = NOT_LEADER
             if broker.has(partition):
                 result = broker.delete_records(partition, offset, later)
             if isinstance(result, Refused):
@@ -178,7 +178,7 @@ class Questions:
         partition = propagation.partition
         replicas = self._replicas
         if not (self._broker.has(partition) and replicas.is_original(partition)):
-            propagation.done(_NOT_LEADER)
+            propagation.done(NOT_LEADER)
             return
         members = [
             member

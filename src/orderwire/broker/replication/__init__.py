@@ -1,6 +1,6 @@
 """Partition replication: leader election, the in-sync replicas (ISR) and the high watermark.
 
-`replica.BrokerReplica` is the interface, and `standby`, `active` and `lanes` implement one mode
+`replica.BrokerReplica` is the base class, and `standby`, `active` and `lanes` implement one mode
 each. All are state machines that return `effects` instead of using the network, ZooKeeper or a
 clock.
 

@@ -31,7 +31,7 @@ from orderwire.broker.log import LogAppended, Refused, StorageError
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Question, Told
 from orderwire.broker.partitions import LEADER_EPOCH, Partition
 from orderwire.broker.replica_manager.replicas import mode_of
-from orderwire.broker.replication.replica import MARKER_CONNECTION
+from orderwire.broker.replication.replica import MARKER_CONNECTION, NOT_LEADER
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.transactions.calls import Calls
 from orderwire.broker.transactions.model import TopicPartition
@@ -39,7 +39,6 @@ from orderwire.broker.transactions.routing import TransactionRouter
 from orderwire.broker.wire.marker import Marker, build_marker
 from orderwire.kafka.error_codes import ErrorCode
 
-NOT_LEADER = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
 _STALE = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this marker is a duplicate or was overtaken")
 _ATTEMPTS_KEPT = 100_000
 """Pairs of partition and producer whose latest marker request is remembered."""

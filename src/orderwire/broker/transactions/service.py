@@ -12,9 +12,9 @@ from orderwire.broker.log import Refused
 from orderwire.broker.log.transactions import UNVERIFIED, TransactionalProducer
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, Question, Told
 from orderwire.broker.partitions import Partition
+from orderwire.broker.replication.replica import NOT_LEADER
 from orderwire.broker.transactions.calls import Calls
 from orderwire.broker.transactions.markers import (
-    NOT_LEADER,
     MarkerRequest,
     MarkerWriter,
     TransactionHost,

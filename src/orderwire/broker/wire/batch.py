@@ -115,3 +115,11 @@ def walk(data: Buffer) -> Iterator[tuple[int, BatchHeader]]:
             return
         yield at, header
         at = end
+
+
+def end_offset(data: Buffer) -> int:
+    """Return the offset after the last whole batch, or 0 if there is none."""
+    end = 0
+    for _, header in walk(data):
+        end = header.last_offset + 1
+    return end

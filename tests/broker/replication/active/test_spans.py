@@ -2,7 +2,7 @@
 
 from random import Random
 
-from orderwire.broker.replication.active.spans import Span, missing, without
+from orderwire.broker.replication.active.spans import Span, common, missing, without
 
 
 def spans(draw: Random) -> list[Span]:
@@ -20,3 +20,11 @@ def test_without_leaves_what_is_in_none() -> None:
             at for first, end in one for at in range(first, end) if at not in taken
         ]
         assert left == [gap for span in one for gap in missing(*span, other)]
+
+
+def test_common_leaves_what_is_in_both() -> None:
+    for seed in range(300):
+        draw = Random(seed)
+        one, other = spans(draw), spans(draw)
+        overlaps = [(max(a, c), min(b, d)) for a, b in one for c, d in other]
+        assert common(one, other) == [(first, end) for first, end in overlaps if first < end]

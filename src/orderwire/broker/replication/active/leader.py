@@ -13,7 +13,7 @@ from orderwire.broker.replication.active.assigned import (
     SessionKey,
     sequenced,
 )
-from orderwire.broker.replication.active.member import ActiveMember
+from orderwire.broker.replication.active.member import ActiveMember, Role
 from orderwire.broker.replication.active.messages import (
     Copied,
     OrphanKnown,
@@ -25,13 +25,10 @@ from orderwire.broker.replication.active.messages import (
 from orderwire.broker.replication.active.spans import Span
 from orderwire.broker.replication.effects import Answer
 from orderwire.broker.replication.gaps import retriable
-from orderwire.broker.replication.leadership import Leadership
-from orderwire.broker.replication.links import ReplicaLinks
-from orderwire.broker.replication.outbox import Outbox
+from orderwire.broker.replication.replica import TRANSFERRING
 from orderwire.broker.replication.settings import (
     Coordination,
     Distribution,
-    ReplicationSettings,
 )
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import BATCH_HEADER, PLACE, BatchHeader, read_header
@@ -57,25 +54,12 @@ class _Session:
         """The number of its requests that are in doubt until a round resolves them."""
 
 
-class ActiveLeader:
+class ActiveLeader(Role):
     """The leader's produce path for one epoch."""
 
-    def __init__(
-        self,
-        epoch: int,
-        member: ActiveMember,
-        office: Leadership,
-        links: ReplicaLinks,
-        settings: ReplicationSettings,
-        out: Outbox,
-    ) -> None:
+    def __init__(self, epoch: int, member: ActiveMember) -> None:
+        super().__init__(member)
         self.epoch = epoch
-        self.member = member
-        self.files = member.files
-        self.leadership = office
-        self.links = links
-        self.settings = settings
-        self.out = out
         self.active = False
         """Whether the recovery round is over, so that writes are accepted. [S004:R7]"""
         self.next_offset = self.files.end
@@ -86,7 +70,7 @@ class ActiveLeader:
         self.producers = AssignedProducers(self.files.log)
         self.round_wanted = False
         """Whether a trigger has requested a round that has not opened yet. [S004:R9]"""
-        self._round_bytes = _ROUND_FACTOR * settings.sync_max_bytes
+        self._round_bytes = _ROUND_FACTOR * self.settings.sync_max_bytes
         """The size limit of a round. It halves after a timeout and doubles after a commit."""
         self._fetch_waits_at = -1
         """The high watermark at which a fetch waits. Until it moves, writes trigger a round."""
@@ -182,7 +166,7 @@ class ActiveLeader:
         if not self.active:
             return Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "the partition is being recovered")
         if self.leadership.transfer is not None:
-            return Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "a leadership transfer is in progress")
+            return TRANSFERRING
         if acks == _ALL and len(self.leadership.isr) < self.settings.min_insync_replicas:
             return Refused(
                 ErrorCode.NOT_ENOUGH_REPLICAS,

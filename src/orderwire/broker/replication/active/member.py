@@ -33,7 +33,7 @@ from orderwire.broker.replication.links import ReplicaLinks
 from orderwire.broker.replication.outbox import Outbox
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId
-from orderwire.broker.wire.batch import BatchHeader, read_header, walk
+from orderwire.broker.wire.batch import BatchHeader, end_offset, read_header, walk
 from orderwire.kafka.parts import Buffer
 
 
@@ -208,7 +208,7 @@ class ActiveMember:
         self._copying = None
         self.closed = max(self.closed or 0, message.end)
         self.assigned_end = max(self.assigned_end, message.end)
-        self._advance_to(message.start, now)
+        self.advance_to(message.start, now)
         held = self.files.held(message.start, message.end)
         alone = self._has_whole_round(source, message, held)
         self.out.tell(source, Closed(message.epoch, *attempt, self.files.committed, held, alone))
@@ -249,7 +249,11 @@ class ActiveMember:
                 if each.leader_epoch == epoch
             ]
         )
-        for header in found:
+        self.report_orphans(found)
+
+    def report_orphans(self, headers: list[BatchHeader]) -> None:
+        """Report batches that have just become orphans."""
+        for header in headers:
             self.out.note(Orphaned(header.base_offset, header.leader_epoch, header.count))
 
     def pull(self, source: BrokerId, message: SyncPull) -> None:
@@ -264,7 +268,7 @@ class ActiveMember:
                     break
                 parts.append(part)
                 budget -= len(part)
-                at = _end_of(part)
+                at = end_offset(part)
             if at < end:
                 break
         self.out.tell(
@@ -377,17 +381,22 @@ class ActiveMember:
     def commit(self, message: Commit, now: Instant) -> None:
         """Adopt the leader's high watermark and log start offset. [S004:R6]"""
         self.assigned_end = max(self.assigned_end, message.assigned)
-        self._advance_to(message.committed, now)
+        self.advance_to(message.committed, now)
         self.files.follow_start(message.log_start, now)
 
-    def _advance_to(self, committed: int, now: Instant) -> None:
+    def advance_to(self, committed: int, now: Instant) -> None:
+        """Raise the high watermark, at most to the log end."""
         if self.files.commit(committed, now):
             self.out.add(Advance(self.files.committed))
 
 
-def _end_of(records: bytes) -> int:
-    last: BatchHeader | None = None
-    for _, header in walk(records):
-        last = header
-    assert last is not None
-    return last.last_offset + 1
+class Role:
+    """A further part of a replica, which shares the member's files, peers and effects."""
+
+    def __init__(self, member: ActiveMember) -> None:
+        self.member = member
+        self.files = member.files
+        self.leadership = member.leadership
+        self.links = member.links
+        self.settings = member.settings
+        self.out = member.out

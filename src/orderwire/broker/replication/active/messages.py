@@ -23,6 +23,11 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False)
     epoch: int
 
 
+class _OfAttempt(_Message, frozen=True):
+    round: int
+    attempt: int
+
+
 class RelayAppend(_Message, frozen=True, tag="relay"):
     """Leader → owner: store these batches, whose offsets are assigned. [S004:R1]"""
 
@@ -54,27 +59,20 @@ class Copied(_Message, frozen=True, tag="copied"):
     records: bytes
 
 
-class Collect(_Message, frozen=True, tag="collect"):
+class Collect(_OfAttempt, frozen=True, tag="collect"):
     """New leader → member: list the batches above your high watermark. [S004:R7]"""
 
-    round: int
-    attempt: int
 
-
-class SyncClose(_Message, frozen=True, tag="close"):
+class SyncClose(_OfAttempt, frozen=True, tag="close"):
     """Leader → member: promise to accept no new batch below `end`, and list yours. [S004:R3]"""
 
-    round: int
-    attempt: int
     start: int
     end: int
 
 
-class Closed(_Message, frozen=True, tag="closed"):
+class Closed(_OfAttempt, frozen=True, tag="closed"):
     """Member → leader: the promise, and the batches that the member holds. [S004:R3]"""
 
-    round: int
-    attempt: int
     committed: int
     held: list[Held]
     alone: bool = False
@@ -85,11 +83,9 @@ class Closed(_Message, frozen=True, tag="closed"):
     """Whether a power failure may have cut the log's tail unnoticed. [S004:4.8]"""
 
 
-class SyncCopy(_Message, frozen=True, tag="copy"):
+class SyncCopy(_OfAttempt, frozen=True, tag="copy"):
     """Leader → member: where to fetch the missing ranges, and which holes to seal. [S004:R4, R5]"""
 
-    round: int
-    attempt: int
     end: int
     pulls: list[Pull]
     seals: list[Held]
@@ -99,35 +95,27 @@ class SyncCopy(_Message, frozen=True, tag="copy"):
     """The member's batches that a later epoch has superseded. They become orphans. [S004:R8]"""
 
 
-class SyncPull(_Message, frozen=True, tag="pull"):
+class SyncPull(_OfAttempt, frozen=True, tag="pull"):
     """Replica → replica: request these ranges, in order. [S004:R5]"""
 
-    round: int
-    attempt: int
     spans: list[tuple[int, int]]
 
 
-class Pulled(_Message, frozen=True, tag="pulled"):
+class Pulled(_OfAttempt, frozen=True, tag="pulled"):
     """The response to `SyncPull`: a prefix of the ranges; empty if the first is not held."""
 
-    round: int
-    attempt: int
     records: bytes
 
 
-class CopyFailed(_Message, frozen=True, tag="failed"):
+class CopyFailed(_OfAttempt, frozen=True, tag="failed"):
     """Member → leader: fetching from `source` failed."""
 
-    round: int
-    attempt: int
     source: BrokerId
 
 
-class Done(_Message, frozen=True, tag="done"):
+class Done(_OfAttempt, frozen=True, tag="done"):
     """Member → leader: the log is complete and durable below `end`. [S004:R5]"""
 
-    round: int
-    attempt: int
     end: int
 
 

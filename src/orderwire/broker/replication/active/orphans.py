@@ -8,7 +8,6 @@ from orderwire.broker.log import Storage, StorageError
 from orderwire.broker.replication.active.batch_store import (
     BatchPlace,
     BatchStore,
-    StoreRecovery,
     StoreSync,
 )
 from orderwire.broker.wire.batch import BatchHeader, read_header
@@ -29,19 +28,6 @@ class Orphans:
         """Open the store. Raises StorageError."""
         self._store = BatchStore(storage, _NAME)
         self._known = {_identity(header) for _, header in self._store}
-        self.found = 0
-        """Orphans added since opening. `settled` counts those removed."""
-        self.settled = 0
-
-    @property
-    def recovery(self) -> StoreRecovery:
-        """The problems found on opening."""
-        return self._store.recovery
-
-    @property
-    def kept_bytes(self) -> int:
-        """The size of the stored orphans."""
-        return self._store.kept_bytes
 
     def __len__(self) -> int:
         return len(self._store)
@@ -53,7 +39,6 @@ class Orphans:
             return False
         self._store.append(batch)
         self._known.add(identity)
-        self.found += 1
         return True
 
     def waiting(self) -> list[tuple[BatchPlace, BatchHeader]]:
@@ -68,7 +53,6 @@ class Orphans:
         """Remove an orphan that is committed or that the policy drops. Durable after `sync`."""
         self._store.drop(place)
         self._known.discard(_identity(header))
-        self.settled += 1
 
     def begin_sync(self) -> StoreSync | None:
         """Return the pending fsync, or None."""

@@ -9,23 +9,20 @@ from collections.abc import Iterator
 
 from crc32c import crc32c
 
-from orderwire.broker.log import Refused, Storage, StorageError
+from orderwire.broker.log import Refused, Storage
 from orderwire.broker.replication.active.batch_store import (
     FILE_BYTES,
     BatchPlace,
     BatchStore,
     StoreRecovery,
-    StoreSync,
 )
 from orderwire.broker.wire.batch import (
     CRC_FROM,
     HEADER_BYTES,
     MAGIC,
     BatchHeader,
-    read_header,
 )
 from orderwire.kafka.error_codes import ErrorCode
-from orderwire.kafka.parts import Buffer
 
 _NAME = "pending"
 
@@ -46,7 +43,7 @@ class PendingJournal:
                 self._store.forget(place)
                 continue
             for older in list(self.overlapping(header.base_offset, header.last_offset)):
-                self._forget(older.base_offset)  # The later write wins.
+                self._store.forget(self._unindex(older.base_offset))  # The later write wins.
             self._index(place, header)
 
     @property
@@ -67,22 +64,11 @@ class PendingJournal:
     def __len__(self) -> int:
         return len(self._bases)
 
-    def append(self, batch: Buffer) -> BatchHeader | Refused:
-        """Store one batch that has its offset and epoch. It is refused if it is corrupt, overlaps
-        another or exceeds the size limit. On StorageError, nothing is stored."""
-        if len(batch) < HEADER_BYTES:
-            return _torn(len(batch))
-        header = read_header(batch)
-        with memoryview(batch) as view:
-            if header.size_bytes != len(view):
-                return _torn(len(view))
-            refused = self.append_all(view, [(0, header)])
-        return header if refused is None else refused
-
     def append_all(
         self, records: memoryview, batches: list[tuple[int, BatchHeader]]
     ) -> Refused | None:
-        """Store the listed batches, which must ascend, in one write, all or none, like `append`."""
+        """Store the listed batches, which must ascend, in one write. They are refused if one is
+        corrupt, overlaps another or exceeds the size limit. On StorageError, nothing is stored."""
         size = 0
         free_from = self.end_offset
         next_offset = -1
@@ -98,7 +84,8 @@ class PendingJournal:
                 or last < base
                 or crc32c(records[at + CRC_FROM : at + length]) != header.crc
             ):
-                return _torn(length)
+                message = f"{length} bytes are not one complete batch"
+                return Refused(ErrorCode.CORRUPT_MESSAGE, message)
             other = next(self.overlapping(base, last), None) if base < free_from else None
             if other is not None or base < next_offset:
                 where = "" if other is None else f" at {other.base_offset} … {other.last_offset}"
@@ -137,12 +124,9 @@ class PendingJournal:
             if header.last_offset >= first:
                 yield header
 
-    def held(self, above: int, up_to: int | None = None) -> list[BatchHeader]:
-        """Return the batches that start above `above` and end at or below `up_to`, ascending."""
-        found = [self._entries[base][1] for base in self._bases[bisect_right(self._bases, above) :]]
-        if up_to is None:
-            return found
-        return [header for header in found if header.last_offset <= up_to]
+    def held(self, above: int) -> list[BatchHeader]:
+        """Return the batches that start above this offset, ascending."""
+        return [self._entries[base][1] for base in self._bases[bisect_right(self._bases, above) :]]
 
     def read(self, base_offset: int) -> bytes:
         """Read the batch that starts at this offset. Raises KeyError, LogDamaged."""
@@ -177,17 +161,7 @@ class PendingJournal:
 
     def drop(self, base_offset: int) -> None:
         """Remove an orphaned batch permanently; durable after the next sync. [S004:R8]"""
-        place, _ = self._entries.pop(base_offset)
-        del self._bases[bisect_left(self._bases, base_offset)]
-        self._store.drop(place)
-
-    def begin_sync(self) -> StoreSync | None:
-        """Return the pending fsync, or None."""
-        return self._store.begin_sync()
-
-    def end_sync(self, job: StoreSync, error: StorageError | None = None) -> None:
-        """Complete an fsync, successful or not."""
-        self._store.end_sync(job, error)
+        self._store.drop(self._unindex(base_offset))
 
     def sync(self) -> None:
         """Block until everything is durable. Raises StorageError."""
@@ -200,11 +174,7 @@ class PendingJournal:
             insort(self._bases, header.base_offset)
         self._entries[header.base_offset] = (place, header)
 
-    def _forget(self, base_offset: int) -> None:
+    def _unindex(self, base_offset: int) -> BatchPlace:
         place, _ = self._entries.pop(base_offset)
         del self._bases[bisect_left(self._bases, base_offset)]
-        self._store.forget(place)
-
-
-def _torn(size: int) -> Refused:
-    return Refused(ErrorCode.CORRUPT_MESSAGE, f"{size} bytes are not one complete batch")
+        return place

@@ -4,39 +4,22 @@ orphan the rest, and ask to join. [S004:R8, G13]"""
 from orderwire.base import Instant
 from orderwire.broker.log import LogDamaged
 from orderwire.broker.log.empty import clip_filler, is_compacted, is_filler, is_placeholder
-from orderwire.broker.replication.active.files import ReplicaFiles
-from orderwire.broker.replication.active.member import ActiveMember
+from orderwire.broker.replication.active.member import ActiveMember, Role
 from orderwire.broker.replication.active.messages import (
     CaughtUp,
     CommittedLog,
     RejoinFetch,
 )
-from orderwire.broker.replication.effects import Advance, Fsync, Orphaned
-from orderwire.broker.replication.leadership import Leadership
-from orderwire.broker.replication.links import ReplicaLinks
-from orderwire.broker.replication.outbox import Outbox
-from orderwire.broker.replication.settings import ReplicationSettings
+from orderwire.broker.replication.effects import Fsync
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import CONTROL, BatchHeader, read_header, walk
 
 
-class IsrRejoining:
+class IsrRejoining(Role):
     """A replica's side of rejoining the ISR."""
 
-    def __init__(
-        self,
-        member: ActiveMember,
-        office: Leadership,
-        links: ReplicaLinks,
-        settings: ReplicationSettings,
-        out: Outbox,
-    ) -> None:
-        self.member = member
-        self.files: ReplicaFiles = member.files
-        self.leadership = office
-        self.links = links
-        self.settings = settings
-        self.out = out
+    def __init__(self, member: ActiveMember) -> None:
+        super().__init__(member)
         self._at: int | None = None
         """The log matches the leader's below this offset. None unless a catch-up is in progress."""
         self._requested_at: Instant | None = None
@@ -104,7 +87,7 @@ class IsrRejoining:
                 if is_filler(header):
                     batch = clip_filler(header, self._at, header.last_offset + 1)
                 self._merge(read_header(batch), batch, now)
-        self._advance(min(self._at, message.committed), now)
+        self.member.advance_to(min(self._at, message.committed), now)
         self.files.follow_start(message.log_start, now)
         if self._at < message.settled:
             self.out.add(Fsync())
@@ -154,7 +137,7 @@ class IsrRejoining:
                     for each in pending.overlapping(header.base_offset, header.last_offset)
                     if not _differ_by_compaction(each, header)
                 ]
-                self._report_orphans(self.files.set_aside(others))
+                self.member.report_orphans(self.files.set_aside(others))
         refused = self.files.settle(batch, now)
         if refused is not None:
             raise LogDamaged(f"cannot append committed records: {refused.message}")
@@ -174,16 +157,8 @@ class IsrRejoining:
         self.files.begin_anew(base, now)
         self._at = base
 
-    def _advance(self, committed: int, now: Instant) -> None:
-        if self.files.commit(committed, now):
-            self.out.add(Advance(self.files.committed))
-
     def _orphan_from(self, offset: int, now: Instant) -> None:
-        self._report_orphans(self.files.set_aside_above(offset, now))
-
-    def _report_orphans(self, headers: list[BatchHeader]) -> None:
-        for header in headers:
-            self.out.note(Orphaned(header.base_offset, header.leader_epoch, header.count))
+        self.member.report_orphans(self.files.set_aside_above(offset, now))
 
 
 def _differ_by_compaction(one: BatchHeader, other: BatchHeader) -> bool:

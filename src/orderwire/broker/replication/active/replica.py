@@ -9,7 +9,8 @@ from typing import Any, cast
 
 from orderwire.base import NS_PER_MS, Instant
 from orderwire.base.errors import RemoteProtocolError
-from orderwire.broker.log import LogConfig, PartitionLog, Refused, Storage, StorageError
+from orderwire.base.time import earliest
+from orderwire.broker.log import LogConfig, PartitionLog, Storage, StorageError
 from orderwire.broker.replication.active.files import FilesSync, ReplicaFiles
 from orderwire.broker.replication.active.leader import ActiveLeader
 from orderwire.broker.replication.active.member import ActiveMember
@@ -42,14 +43,12 @@ from orderwire.broker.replication.active.messages import (
 from orderwire.broker.replication.active.rejoin import IsrRejoining
 from orderwire.broker.replication.active.republish import Republisher
 from orderwire.broker.replication.active.rounds import Rounds
-from orderwire.broker.replication.effects import Answer, Deposed, Effects, Elected, Lock, Orphaned
-from orderwire.broker.replication.leadership import Leadership
+from orderwire.broker.replication.effects import Answer, Deposed, Effects, Elected, Lock
 from orderwire.broker.replication.links import ReplicaHello, ReplicaLinks
 from orderwire.broker.replication.outbox import Outbox
-from orderwire.broker.replication.replica import SyncWork
+from orderwire.broker.replication.replica import NOT_LEADER, BrokerReplica, SyncWork
 from orderwire.broker.replication.settings import Coordination, ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
-from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
 
 _WANTED_GAP_NS = 10 * NS_PER_MS
@@ -69,7 +68,7 @@ _WITHIN_A_ROUND = frozenset((RelayAppend, Copied, SyncClose, Closed, Done))
 """The most frequent messages. Unless they end a round, they make no further step possible."""
 
 
-class ActiveActiveReplica:
+class ActiveActiveReplica(BrokerReplica):
     """The active-active implementation of `BrokerReplica`."""
 
     def __init__(
@@ -81,23 +80,14 @@ class ActiveActiveReplica:
         now: Instant,
     ) -> None:
         """Open or create the files. Raises LogDamaged, StorageError."""
-        self.me = me
-        self.settings = settings
         self.log = PartitionLog.open(storage, log_config, now // NS_PER_MS, cuts_damage=False)
-        self.files = self.open_files(storage)
+        self.files = ReplicaFiles(storage, self.log, settings)
         self.links = ReplicaLinks()
-        self.leadership = Leadership(
-            me,
-            settings.round_timeout_ns,
-            self.files.state,
-            self.links.is_connected,
-            self._confirms,
-            self._min_insync_replicas,
-        )
+        super().__init__(me, settings, self.files.state, self.links.is_connected)
         self.out = Outbox(me)
         self.member = self.make_member()
-        self.rejoining = IsrRejoining(self.member, self.leadership, self.links, settings, self.out)
-        self.republisher = Republisher(self.member, self.leadership, self.links, settings, self.out)
+        self.rejoining = IsrRejoining(self.member)
+        self.republisher = Republisher(self.member)
         self.leader: ActiveLeader | None = None
         """The leader's state. It and `rounds` are set exactly while this replica leads."""
         self.rounds: Rounds | None = None
@@ -105,19 +95,13 @@ class ActiveActiveReplica:
         self._wanted_at: Instant | None = None
         self._locked_at: Instant = now
 
-    def open_files(self, storage: Storage) -> ReplicaFiles:
-        """Open the journal, the orphans and the checkpoint."""
-        return ReplicaFiles(storage, self.log, self.settings)
-
     def make_member(self) -> ActiveMember:
         """Create the part that every replica runs."""
         return ActiveMember(self.files, self.leadership, self.links, self.settings, self.out)
 
     def make_original(self, epoch: int) -> ActiveLeader:
         """Create the leader's state for an epoch."""
-        return ActiveLeader(
-            epoch, self.member, self.leadership, self.links, self.settings, self.out
-        )
+        return ActiveLeader(epoch, self.member)
 
     def make_rounds(self, original: ActiveLeader, now: Instant) -> Rounds:
         """Create the leader's round coordinator, which starts the recovery round."""
@@ -133,24 +117,9 @@ class ActiveActiveReplica:
         return self.files.committed
 
     @property
-    def view(self) -> PartitionView | None:
-        """The newest view received."""
-        return self.leadership.view
-
-    @property
     def takes_produce(self) -> bool:
         """Whether this replica is a recovered leader."""
         return self.leader is not None and self.leader.active
-
-    @property
-    def is_blank(self) -> bool:
-        """Whether the log may lack committed records."""
-        return self.files.state.is_blank
-
-    @property
-    def serves_fetch(self) -> bool:
-        """Whether the newest view has this replica in the ISR. [S004:4.7]"""
-        return self.leadership.in_sync
 
     @property
     def assigned_end(self) -> int:
@@ -170,8 +139,7 @@ class ActiveActiveReplica:
             self._begin_epoch(view.epoch)
         floor = self.leadership.apply_losses(self.files.committed, self.log)
         if floor is not None:
-            for header in self.files.go_back(floor, now):
-                self.out.note(Orphaned(header.base_offset, header.leader_epoch, header.count))
+            self.member.report_orphans(self.files.go_back(floor, now))
             self.rejoining.stop()
         if self.leader is not None and self.leadership.epoch != self.leader.epoch:
             self._depose(f"epoch {view.epoch} has leader {view.leader}")
@@ -245,11 +213,6 @@ class ActiveActiveReplica:
             self.rejoining.stop()
         return self._run_to_idle(now)
 
-    def congested(self, now: Instant) -> Effects:
-        """Wait longer for connected members."""
-        self.leadership.congested(now)
-        return []
-
     def ended(self, broker: BrokerId, now: Instant) -> Effects:
         """As leader, stop waiting for a broker whose process has exited."""
         self.links.ended(broker)
@@ -260,8 +223,7 @@ class ActiveActiveReplica:
     ) -> Effects:
         """Accept a request's batches, if this replica leads. [S004:R1]"""
         if self.leader is None:
-            refused = Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
-            self.out.add(Answer(token, refused))
+            self.out.add(Answer(token, NOT_LEADER))
         else:
             self.leader.produce(token, connection, records, acks, now)
         return self._run_to_idle(now)
@@ -311,9 +273,6 @@ class ActiveActiveReplica:
         ):
             self.out.extend(self.leadership.hand_over())
             self._depose("leadership was transferred")
-
-    def _min_insync_replicas(self) -> int:
-        return self.settings.min_insync_replicas
 
     def _confirms(self, member: BrokerId) -> bool:
         """As recovered leader, return whether a member is reachable."""
@@ -457,15 +416,13 @@ class ActiveActiveReplica:
 
     def next_deadline(self) -> Instant | None:
         """Return when `wake` is next due."""
-        times = [
+        return earliest(
             self.leadership.next_deadline(),
             self.rejoining.next_deadline(),
             self.republisher.next_deadline(),
             self._lock_at(),
-        ]
-        if self.rounds is not None:
-            times.append(self.rounds.next_deadline(self._now))
-        return min((each for each in times if each is not None), default=None)
+            None if self.rounds is None else self.rounds.next_deadline(self._now),
+        )
 
     def _lock_at(self) -> Instant | None:
         """Return when this follower next requests a round through ZooKeeper. [S004:3b]"""
@@ -505,12 +462,11 @@ class ActiveActiveReplica:
 
     def status(self) -> dict[str, Any]:
         """Return the fields of `orderwire cluster status`."""
-        view = self.view
         status: dict[str, Any] = {
             "role": "original" if self.leader is not None else "member",
             "in_sync": self.leadership.in_sync,
             "epoch": self.files.known_epoch,
-            "isr": [] if view is None else list(view.isr),
+            "isr": list(self.leadership.isr),
             "sync_start": self.files.committed - 1,
             "sync_end": self.files.committed - 1,
             "log_start": self.log.start_offset,

@@ -10,7 +10,7 @@ import msgspec
 from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.replication.active.batch_store import BatchPlace
 from orderwire.broker.replication.active.files import Identity
-from orderwire.broker.replication.active.member import ActiveMember
+from orderwire.broker.replication.active.member import ActiveMember, Role
 from orderwire.broker.replication.active.messages import (
     OrphanKnown,
     OrphanLater,
@@ -20,10 +20,7 @@ from orderwire.broker.replication.active.messages import (
     RelayStored,
 )
 from orderwire.broker.replication.effects import Republished
-from orderwire.broker.replication.leadership import Leadership
-from orderwire.broker.replication.links import ReplicaLinks
-from orderwire.broker.replication.outbox import Outbox
-from orderwire.broker.replication.settings import OrphanPolicy, ReplicationSettings
+from orderwire.broker.replication.settings import OrphanPolicy
 from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import BATCH_HEADER, BatchHeader, place
 
@@ -35,23 +32,11 @@ _Key = tuple[int, int, int]
 """An idempotent producer's id, epoch and first sequence."""
 
 
-class Republisher:
+class Republisher(Role):
     """Offers one replica's orphans to the leader, and removes them once they are committed."""
 
-    def __init__(
-        self,
-        member: ActiveMember,
-        office: Leadership,
-        links: ReplicaLinks,
-        settings: ReplicationSettings,
-        out: Outbox,
-    ) -> None:
-        self.member = member
-        self.files = member.files
-        self.leadership = office
-        self.links = links
-        self.settings = settings
-        self.out = out
+    def __init__(self, member: ActiveMember) -> None:
+        super().__init__(member)
         self._number = 0
         self._offered: tuple[BrokerId, list[tuple[BatchPlace, BatchHeader]]] | None = None
         """The outstanding offer: the leader that received it, and its orphans."""

@@ -2,8 +2,10 @@
 [S004:R3, R4, R5, R6, R7, R8, R9, G1, G2, G3, G6, G19]"""
 
 from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.time import earliest
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.active.leader import ActiveLeader
+from orderwire.broker.replication.active.member import Role
 from orderwire.broker.replication.active.messages import (
     CaughtUp,
     Closed,
@@ -44,17 +46,12 @@ _RECOVERY_FACTOR = 10
 """Round timeouts allowed for a recovery's copying, whose size is not limited like a round's."""
 
 
-class Rounds:
+class Rounds(Role):
     """The rounds of one epoch. At most one is open, and the first is the recovery round."""
 
     def __init__(self, original: ActiveLeader, now: Instant) -> None:
+        super().__init__(original.member)
         self.leader = original
-        self.files = original.files
-        self.member = original.member
-        self.leadership = original.leadership
-        self.links = original.links
-        self.settings = original.settings
-        self.out = original.out
         self.round: Round | None = None
         self.count = 0
         """The number of committed rounds."""
@@ -152,7 +149,7 @@ class Rounds:
             period = Instant(self._ended_at + self.settings.sync_interval_ns)
             due = gap if self.leader.round_wanted else max(gap, period)
             times.append(max([due, *(each.until for each in self._joining.values())]))
-        return min((each for each in times if each is not None), default=None)
+        return earliest(*times)
 
     def _has_work(self) -> bool:
         return (

@@ -22,36 +22,12 @@ def union(spans: Iterable[Span]) -> list[Span]:
 
 def missing(start: int, end: int, have: Iterable[Span]) -> list[Span]:
     """Return the parts of [start, end) outside `have`, which must be sorted and disjoint."""
-    gaps: list[Span] = []
-    at = start
-    for first, stop in have:
-        if stop <= at:
-            continue
-        if first >= end:
-            break
-        if first > at:
-            gaps.append((at, first))
-        at = stop
-    if at < end:
-        gaps.append((at, end))
-    return gaps
+    return without([(start, end)], have)
 
 
-def common(one: Iterable[Span], other: Iterable[Span]) -> list[Span]:
-    """Return the intersection of two sorted, disjoint lists of spans."""
-    found: list[Span] = []
-    left, right = list(one), list(other)
-    i = j = 0
-    while i < len(left) and j < len(right):
-        start = max(left[i][0], right[j][0])
-        end = min(left[i][1], right[j][1])
-        if start < end:
-            found.append((start, end))
-        if left[i][1] < right[j][1]:
-            i += 1
-        else:
-            j += 1
-    return found
+def common(one: list[Span], other: list[Span]) -> list[Span]:
+    """Return the parts of `one` that lie in `other`. Each must be sorted and disjoint."""
+    return without(one, without(one, other))
 
 
 def without(spans: Iterable[Span], taken: Iterable[Span]) -> list[Span]:

@@ -262,7 +262,7 @@ class LaneLeader:
             return self._take_over(now)
         self.phase = Phase.COPYING
         self._since = now
-        return self._replica.fetch(self._source, now)
+        return self._replica.member.fetch(self._source, now)
 
     def _take_over(self, now: Instant) -> Effects:
         """Record any loss, then propose the adopted log as this epoch's first cut. [S004:R7]"""

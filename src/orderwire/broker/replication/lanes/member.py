@@ -22,7 +22,7 @@ from orderwire.broker.replication.lanes.order import PlacedSlice
 from orderwire.broker.replication.lanes.ports import LaneReplica
 from orderwire.broker.replication.lanes.sender import PUSH_BYTES
 from orderwire.broker.replication.view import BrokerId
-from orderwire.broker.wire.batch import walk
+from orderwire.broker.wire.batch import end_offset
 
 _MISSING_DIVISOR = 8
 """A slice is fetched from the leader if its owner is unreachable for this part of the timeout."""
@@ -96,7 +96,7 @@ class LaneMember:
             return None  # ZooKeeper rules out two leaders in one epoch.
         if self._followed_epoch != epoch:
             self._followed_epoch = epoch
-            self._discard_partial_copy(now)
+            self.stop_fetching(now)
         self._following = source
         return effects
 
@@ -275,11 +275,7 @@ class LaneMember:
         return [Tell(source, message)]
 
     def stop_fetching(self, now: Instant) -> None:
-        """Abandon a fetch and ignore its response: this log is now the reference. [S004:R7]"""
-        self._discard_partial_copy(now)
-
-    def _discard_partial_copy(self, now: Instant) -> None:
-        """Drop the pending cut and fetch, and truncate copied batches that no cut covers."""
+        """Drop the pending cut and fetch, and the copied batches that no cut covers. [S004:R7]"""
         self._cut = self._missing_until = None
         self._source = self._fetch_deadline = None
         store = self._store
@@ -326,7 +322,7 @@ class LaneMember:
             data = found
         record: CutRecord | None = None
         cut: LaneCut | None = None
-        if self._reaches_end(offset, data):
+        if (end_offset(data) or offset) == log.end_offset:
             record = store.last
             if leader is not None:
                 cut = leader.cut
@@ -342,11 +338,6 @@ class LaneMember:
             *log.compaction.marks,
         )
         return [*effects, Tell(source, part)]
-
-    def _reaches_end(self, offset: int, data: bytes) -> bool:
-        for _, header in walk(data):
-            offset = header.last_offset + 1
-        return offset == self._store.log.end_offset
 
     def diverged(self, source: BrokerId, message: LaneDiverged, now: Instant) -> Effects:
         """Truncate to the last cut that agrees with the source's log, and fetch again. [S004:R8]"""

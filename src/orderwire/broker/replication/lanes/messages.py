@@ -159,7 +159,7 @@ class LaneData(msgspec.Struct, frozen=True, tag=True):
 
 
 class LaneRelay(msgspec.Struct, frozen=True, tag=True):
-    """A part of a lane that members pass on. Brokers below feature level 2 cannot read it."""
+    """A part of a lane that members pass on."""
 
     owner: int
     onward: tuple[int, ...]

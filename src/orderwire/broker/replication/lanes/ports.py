@@ -48,6 +48,9 @@ class MemberRole(Protocol):
     def put_on_disk(self, now: Instant) -> Effects:
         """Make the last cut durable, then acknowledge it."""
 
+    def fetch(self, source: BrokerId, now: Instant) -> Effects:
+        """Copy another replica's log from the end of the local one."""
+
     def stop_fetching(self, now: Instant) -> None:
         """Stop copying another replica's log."""
 
@@ -123,9 +126,6 @@ class LaneReplica(Protocol):
 
     def advance(self, high_watermark: int) -> Effects:
         """Raise the high watermark and answer acks=all requests."""
-
-    def fetch(self, source: BrokerId, now: Instant) -> Effects:
-        """Copy another replica's log from the end of the local one."""
 
     def superseded(self, epoch: int) -> Effects:
         """Adopt a higher epoch, stepping down if leading."""

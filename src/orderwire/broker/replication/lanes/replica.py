@@ -57,16 +57,17 @@ from orderwire.broker.replication.lanes.producers import LaneProducers
 from orderwire.broker.replication.lanes.sender import LaneSender
 from orderwire.broker.replication.lanes.store import LaneStore, LaneSync
 from orderwire.broker.replication.lanes.waiting import WaitingRequests
-from orderwire.broker.replication.leadership import Leadership
-from orderwire.broker.replication.replica import SyncWork
+from orderwire.broker.replication.replica import BrokerReplica, SyncWork
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
 
 
-class ActiveActiveLanes:
+class ActiveActiveLanes(BrokerReplica):
     """The implementation of `BrokerReplica` with lanes."""
+
+    high_watermark: int = 0
 
     def __init__(
         self,
@@ -77,9 +78,7 @@ class ActiveActiveLanes:
         now: Instant,
     ) -> None:
         """Open the lane, the cuts and the checkpoint. Raises LogDamaged, StorageError."""
-        self.me = me
         self.log = log
-        self.settings = settings
         self.store = LaneStore(
             me,
             storage,
@@ -91,14 +90,7 @@ class ActiveActiveLanes:
         checkpointed = min(self.store.noted_committed, last.end_offset)
         self.high_watermark = batch_boundary(log, max(checkpointed, log.start_offset))
         self.links: set[BrokerId] = set()
-        self.leadership = Leadership(
-            me,
-            settings.round_timeout_ns,
-            self.store.state,
-            self.links.__contains__,
-            self._confirms,
-            self._min_insync_replicas,
-        )
+        super().__init__(me, settings, self.store.state, self.links.__contains__)
         self.lost_at: dict[int, Instant] = {}
         """When each disconnected peer lost its connection."""
         self.gone: set[BrokerId] = set()
@@ -135,11 +127,6 @@ class ActiveActiveLanes:
         }
 
     @property
-    def view(self) -> PartitionView | None:
-        """The newest view received."""
-        return self.leadership.view
-
-    @property
     def isr(self) -> tuple[BrokerId, ...]:
         """The ISR of the newest view."""
         return self.leadership.isr
@@ -163,11 +150,6 @@ class ActiveActiveLanes:
     def is_blank(self) -> bool:
         """Whether the log may lack committed records, or is a partial copy without a cut."""
         return self.store.state.is_blank or not self.store.last.whole
-
-    @property
-    def serves_fetch(self) -> bool:
-        """Whether consumers may read here.  [S004:4.7]"""
-        return self.in_sync
 
     @property
     def assigned_end(self) -> int:
@@ -311,11 +293,6 @@ class ActiveActiveLanes:
         self.member.disconnected(broker)
         return effects
 
-    def congested(self, now: Instant) -> Effects:
-        """Wait longer for connected members."""
-        self.leadership.congested(now)
-        return []
-
     def ended(self, broker: BrokerId, now: Instant) -> Effects:
         """As leader, stop waiting for a broker whose process has exited."""
         if broker not in self.links:
@@ -435,14 +412,6 @@ class ActiveActiveLanes:
     def _fenced(self, source: BrokerId, message: LaneFenced, now: Instant) -> Effects:
         return self.superseded(message.epoch)
 
-    def fetch(self, source: BrokerId, now: Instant) -> Effects:
-        """Copy a peer's log from the end of the local one."""
-        return self.member.fetch(source, now)
-
-    def wanted(self, now: Instant) -> Effects:
-        """Do nothing: a round starts as soon as any lane has new batches."""
-        return []
-
     def start_moved(self, now: Instant) -> Effects:
         """Send the new log start offset to the members."""
         return [] if self.leader is None else self.leader.start_moved()
@@ -458,9 +427,6 @@ class ActiveActiveLanes:
         """Complete a leadership transfer, now that every proposed cut is committed."""
         return self.leadership.hand_over() + self._depose("leadership was transferred")
 
-    def _min_insync_replicas(self) -> int:
-        return self.settings.min_insync_replicas
-
     def _confirms(self, member: BrokerId) -> bool:
         """As recovered leader, return whether a member is known to have the committed records."""
         leader = self.leader
@@ -468,14 +434,6 @@ class ActiveActiveLanes:
             return False
         running = member == self.me or member in self.links
         return running and leader.done.get(member, 0) >= max(leader.committed_round, 1)
-
-    def locked(self, now: Instant) -> Effects:
-        """Do nothing: ZooKeeper does not drive rounds in this mode."""
-        return []
-
-    def sync_end_seen(self, end: int, epoch: int, round_number: int, now: Instant) -> Effects:
-        """Do nothing: ZooKeeper does not drive rounds in this mode."""
-        return []
 
     def receive(self, source: BrokerId, message: Any, now: Instant) -> Effects:
         """Handle a message from another replica. Raises RemoteProtocolError."""

@@ -35,8 +35,13 @@ from orderwire.broker.replication.effects import (
     Tell,
 )
 from orderwire.broker.replication.gaps import retriable
-from orderwire.broker.replication.leadership import Leadership
-from orderwire.broker.replication.replica import MARKER_CONNECTION, SyncWork
+from orderwire.broker.replication.replica import (
+    MARKER_CONNECTION,
+    NOT_LEADER,
+    TRANSFERRING,
+    BrokerReplica,
+    SyncWork,
+)
 from orderwire.broker.replication.settings import ReplicationSettings
 from orderwire.broker.replication.standby.following import FollowerSession, LocalLog
 from orderwire.broker.replication.standby.messages import (
@@ -58,7 +63,7 @@ from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.parts import Buffer
 
 
-class ActiveStandby:
+class ActiveStandby(BrokerReplica):
     """The active-standby implementation of `BrokerReplica`."""
 
     def __init__(
@@ -70,21 +75,11 @@ class ActiveStandby:
         now: Instant,
     ) -> None:
         """Open or create the files. Raises StorageError."""
-        self.me = me
         self.log = PartitionLog.open(storage, log, now // NS_PER_MS, cuts_damage=False)
-        self.settings = settings
-        self._state = DurableState(storage)
         self._connected: set[BrokerId] = set()
         self._ended: set[BrokerId] = set()
         """Brokers whose process is known to have exited. Shared with `Term`."""
-        self._leadership = Leadership(
-            me,
-            settings.round_timeout_ns,
-            self._state,
-            self._connected.__contains__,
-            self._confirms,
-            self._min_insync_replicas,
-        )
+        super().__init__(me, settings, DurableState(storage), self._connected.__contains__)
         self._local = LocalLog(self.log, self._state, settings.flush, now)
         self._waiting = PendingProduces()
         # Leader state. `_term` is set exactly while this replica leads.
@@ -109,24 +104,9 @@ class ActiveStandby:
         return self._local.high_watermark
 
     @property
-    def view(self) -> PartitionView | None:
-        """The newest view received."""
-        return self._leadership.view
-
-    @property
     def takes_produce(self) -> bool:
         """Whether this replica is a recovered leader."""
         return self._term is not None and self._recovery is None
-
-    @property
-    def is_blank(self) -> bool:
-        """Whether the log may lack committed records."""
-        return self._state.is_blank
-
-    @property
-    def serves_fetch(self) -> bool:
-        """Whether consumers may read here."""
-        return self._leadership.in_sync
 
     @property
     def assigned_end(self) -> int:
@@ -146,7 +126,7 @@ class ActiveStandby:
         return {
             "role": "original" if term is not None else "standby",
             "epoch": self._state.known_epoch,
-            "isr": list(self._leadership.isr),
+            "isr": list(self.leadership.isr),
             "sync_start": self._local.high_watermark - 1,
             "sync_end": end - 1,
             "rounds": 0,
@@ -161,21 +141,21 @@ class ActiveStandby:
 
     def viewed(self, view: PartitionView, now: Instant) -> Effects:
         """Apply a view: begin or end a term, and follow changes of the replicas. [S004:R5, R7]"""
-        before, old = self._leadership.isr, self._leadership.view
-        answer = self._leadership.viewed(view, now)
+        before, old = self.leadership.isr, self.leadership.view
+        answer = self.leadership.viewed(view, now)
         if answer is None:
             return []
         effects: Effects = []
-        floor = self._leadership.apply_losses(self._local.high_watermark, self.log)
+        floor = self.leadership.apply_losses(self._local.high_watermark, self.log)
         if floor is not None:
             self._local.go_back(floor, now)
-        if self._term is not None and self._leadership.epoch != self._term.epoch:
+        if self._term is not None and self.leadership.epoch != self._term.epoch:
             effects += self._end_term("a new leader epoch has begun")
         effects += self._delay_if_doubtful(answer, now)
         if view.leader is not None or self.me not in view.isr:
             self._campaign_at = None
-        if self._leadership.epoch is not None and self._term is None:
-            return effects + self._begin_term(self._leadership.epoch, view, now)
+        if self.leadership.epoch is not None and self._term is None:
+            return effects + self._begin_term(self.leadership.epoch, view, now)
         if self._term is not None:
             if old is not None and old.switched != view.switched:
                 self._term.narrow(view.isr)
@@ -200,7 +180,7 @@ class ActiveStandby:
         for effect in effects:
             if isinstance(effect, Elect) and effect.epoch < 0:
                 self._local.doubtful = False  # Nothing was ever committed.
-            unclean = self._leadership.view is not None and self._leadership.view.unclean
+            unclean = self.leadership.view is not None and self.leadership.view.unclean
             may_be_short = self._local.doubtful or self._state.is_unconfirmed
             waits = may_be_short and not self._is_successor and not unclean
             if isinstance(effect, Elect) and waits:
@@ -213,32 +193,32 @@ class ActiveStandby:
     def configure(self, settings: ReplicationSettings, now: Instant) -> Effects:
         """Apply new settings, which may advance the high watermark or change the ISR at once."""
         self.settings = self.settings.changed_to(settings)
-        self._leadership.retry_ns = self.settings.round_timeout_ns
+        self.leadership.retry_ns = self.settings.round_timeout_ns
         if self._term is not None:
             self._term.settings = self.settings
         return self._advance_commit(now) + self._update_isr(now)
 
     def session_lost(self, now: Instant) -> Effects:
         """Step down at once. [S004:4.6]"""
-        self._leadership.step_down()
+        self.leadership.step_down()
         self._campaign_at = None
         return self._end_term("the ZooKeeper session has ended, or may have")
 
     def _begin_term(self, epoch: int, view: PartitionView, now: Instant) -> Effects:
         """Start leading: query the followers, and recover if this log may be short. [S004:R7]"""
         if epoch <= self._state.known_epoch:  # A later leader has already been elected.
-            return self._leadership.resign()
+            return self.leadership.resign()
         self._state.raise_epoch(epoch)  # [S004:R2]
         self._is_successor = False
         self._following.end()
         others = [each for each in view.replicas if each != self.me]
         self._unannounced = () if self._connected else tuple(others)
         term = self._term = Term(
-            epoch, self.log, self.settings, others, now, self._ended, self._leadership.postponed
+            epoch, self.log, self.settings, others, now, self._ended, self.leadership.postponed
         )
-        if self._leadership.unclean or TermRecovery.is_needed(self._local, view):
+        if self.leadership.unclean or TermRecovery.is_needed(self._local, view):
             timeout = self.settings.round_timeout_ns
-            self._recovery = TermRecovery(epoch, self._local, self._leadership, timeout, now)
+            self._recovery = TermRecovery(epoch, self._local, self.leadership, timeout, now)
         effects: Effects = [ReportEvent(Elected(epoch))]
         if self._recovery is None:
             effects += self._recovered(view)
@@ -260,13 +240,13 @@ class ActiveStandby:
 
     def _recover(self, now: Instant) -> Effects:
         """Advance recovery with the positions received so far. [S004:4.8]"""
-        recovery, term, view = self._recovery, self._term, self._leadership.view
+        recovery, term, view = self._recovery, self._term, self.leadership.view
         if recovery is None or term is None or view is None:
             return []
         over, effects = recovery.go_on(now)
         if not over:
             return effects
-        if self._leadership.epoch is None:  # Recovery has resigned.
+        if self.leadership.epoch is None:  # Recovery has resigned.
             self._yield_until = Instant(now + 4 * self.settings.round_timeout_ns)
             return effects + self._end_term("another replica has a longer log")
         self._recovery = None
@@ -310,11 +290,6 @@ class ActiveStandby:
             self._term.disconnected(follower, now)
         return []
 
-    def congested(self, now: Instant) -> Effects:
-        """Wait longer for connected members."""
-        self._leadership.congested(now)
-        return []
-
     def ended(self, broker: BrokerId, now: Instant) -> Effects:
         """As leader, stop waiting for a broker whose process has exited."""
         if broker not in self._connected:
@@ -325,37 +300,21 @@ class ActiveStandby:
         self, token: int, connection: int, records: Buffer, acks: int, now: Instant
     ) -> Effects:
         """Append, push to the followers, and respond once `acks` is satisfied. [S004:4.4]"""
-        term, view = self._term, self._leadership.view
+        term, view = self._term, self.leadership.view
         if term is None or view is None:
-            return [
-                _refused(token, ErrorCode.NOT_LEADER_OR_FOLLOWER, "this broker is not the leader")
-            ]
+            return [Answer(token, NOT_LEADER)]
         if self._recovery is not None:
             reason = "committed records are being recovered"
-            return [_refused(token, ErrorCode.NOT_LEADER_OR_FOLLOWER, reason)]
-        if self._leadership.transfer is not None:
-            return [
-                _refused(
-                    token, ErrorCode.NOT_LEADER_OR_FOLLOWER, "a leadership transfer is in progress"
-                )
-            ]
+            return [Answer(token, Refused(ErrorCode.NOT_LEADER_OR_FOLLOWER, reason))]
+        if self.leadership.transfer is not None:
+            return [Answer(token, TRANSFERRING)]
         least = self.settings.min_insync_replicas
         if acks != 1 and (count := term.reachable(view.isr)) < least:
-            return [
-                _refused(
-                    token,
-                    ErrorCode.NOT_ENOUGH_REPLICAS,
-                    f"{count} in-sync replicas are reachable; acks=all requires {least}",
-                )
-            ]
+            reason = f"{count} in-sync replicas are reachable; acks=all requires {least}"
+            return [Answer(token, Refused(ErrorCode.NOT_ENOUGH_REPLICAS, reason))]
         if len(self._waiting) >= self.settings.waiting_requests_max:
-            return [
-                _refused(
-                    token,
-                    ErrorCode.NOT_ENOUGH_REPLICAS,
-                    f"too many pending requests ({len(self._waiting)})",
-                )
-            ]
+            reason = f"too many pending requests ({len(self._waiting)})"
+            return [Answer(token, Refused(ErrorCode.NOT_ENOUGH_REPLICAS, reason))]
         lent = memoryview(records)
         owned = bytearray(lent) if lent.readonly else lent
         internal = connection == MARKER_CONNECTION
@@ -384,31 +343,24 @@ class ActiveStandby:
         """Drop the response to a request whose client no longer waits."""
         self._waiting.forget(token)
 
-    def wanted(self, now: Instant) -> Effects:
-        """Do nothing: this mode commits as early as it can without a trigger."""
-        return []
-
     def start_moved(self, now: Instant) -> Effects:
         """Send the new log start offset to the followers."""
         return [] if self._term is None else self._push_all(self._term)
 
     def hand_over(self, to: BrokerId, now: Instant) -> Effects:
         """Start a leadership transfer, which completes once every write is committed."""
-        return self._finish_transfer(now) if self._leadership.begin_transfer(to, now) else []
+        return self._finish_transfer(now) if self.leadership.begin_transfer(to, now) else []
 
     def _finish_transfer(self, now: Instant) -> Effects:
         if (
             self._term is None
-            or not self._leadership.transfer_pending(now)
-            or self._leadership.changing
+            or not self.leadership.transfer_pending(now)
+            or self.leadership.changing
             or len(self._waiting)
             or self._local.high_watermark < self.log.end_offset
         ):
             return []
-        return self._leadership.hand_over() + self._end_term("leadership was transferred")
-
-    def _min_insync_replicas(self) -> int:
-        return self.settings.min_insync_replicas
+        return self.leadership.hand_over() + self._end_term("leadership was transferred")
 
     def _confirms(self, member: BrokerId) -> bool:
         """As recovered leader, return whether a member is known to have the committed records."""
@@ -418,14 +370,6 @@ class ActiveStandby:
         if follower is None:
             return member == self.me
         return follower.follows and not follower.lacks and follower.acked >= self.high_watermark
-
-    def locked(self, now: Instant) -> Effects:
-        """Do nothing: this mode has no rounds."""
-        return []
-
-    def sync_end_seen(self, end: int, epoch: int, round_number: int, now: Instant) -> Effects:
-        """Do nothing: this mode has no rounds."""
-        return []
 
     def receive(self, source: BrokerId, message: Any, now: Instant) -> Effects:
         """Handle a message from another replica. Raises RemoteProtocolError, StorageError."""
@@ -454,7 +398,7 @@ class ActiveStandby:
         """Step down if a peer reports a later epoch."""
         if self._term is None or epoch <= self._term.epoch:
             return []
-        self._leadership.step_down()
+        self.leadership.step_down()
         return self._end_term(f"epoch {epoch} has begun")
 
     # Leader.
@@ -478,7 +422,7 @@ class ActiveStandby:
         term.stored(follower, message, now)
         effects = self._advance_commit(now)
         effects += term.push(follower, self._local.high_watermark)
-        if source not in self._leadership.isr:
+        if source not in self.leadership.isr:
             effects += self._update_isr(now)
         return effects
 
@@ -487,15 +431,15 @@ class ActiveStandby:
         Stale metadata or a disk restored from a backup can elect such a leader. It steps down if
         the follower can take over and this term has committed no new record."""
         reason = f"broker {follower} has committed records that the leader lacks"
-        if follower in self._leadership.isr and self._local.high_watermark <= term.floor:
+        if follower in self.leadership.isr and self._local.high_watermark <= term.floor:
             self._state.become_blank()
-            return self._leadership.resign() + self._end_term(reason)
+            return self.leadership.resign() + self._end_term(reason)
         advice = "stop all brokers and run `orderwire cluster recover --dry-run`"
         return [ReportEvent(MemberRemoved(term.epoch, follower, f"{reason}; {advice}"))]
 
     def _advance_commit(self, now: Instant) -> Effects:
         """Commit, unless the ISR is too small, and send the responses that are due. [S004:R6]"""
-        term, view = self._term, self._leadership.view
+        term, view = self._term, self.leadership.view
         if term is None or view is None or self._recovery is not None:
             return []
         effects: Effects = []
@@ -503,26 +447,24 @@ class ActiveStandby:
         if len(view.isr) >= self.settings.min_insync_replicas:
             # While an ISR change is in flight, either set may be the real one, so both must have a
             # record before it commits.
-            members = (*view.isr, *self._requested_isr) if self._leadership.changing else view.isr
+            members = (*view.isr, *self._requested_isr) if self.leadership.changing else view.isr
             effects += self._local.advance(term.lowest_ack(members, durable_end), now)
             if effects:
                 effects += self._push_all(term)
         effects += self._waiting.due(self._local.high_watermark, durable_end)
-        return (
-            effects if self._leadership.transfer is None else effects + self._finish_transfer(now)
-        )
+        return effects if self.leadership.transfer is None else effects + self._finish_transfer(now)
 
     def _update_isr(self, now: Instant, *, woken: bool = False) -> Effects:
         """Shrink or expand the ISR. Lagging members are removed only on a timer (`woken`): while
         messages are being handled, the next one may be the missing acknowledgement. [S004:R5, R8]
         """
-        term, view = self._term, self._leadership.view
-        if term is None or view is None or self._leadership.changing or self._recovery is not None:
+        term, view = self._term, self.leadership.view
+        if term is None or view is None or self.leadership.changing or self._recovery is not None:
             return []
         isr = term.remaining(view.isr, now if woken else None)
         if isr == view.isr:
             isr = term.joining(isr, self._local.high_watermark, now)
-        effects = self._leadership.change(isr, now)
+        effects = self.leadership.change(isr, now)
         for effect in effects:
             if isinstance(effect, ChangeIsr):
                 self._requested_isr = effect.isr
@@ -562,10 +504,10 @@ class ActiveStandby:
 
     def wake(self, now: Instant) -> Effects:
         """Act on every deadline at or before `now`."""
-        effects = self._delay_if_doubtful(self._leadership.wake(now), now) + self._finish_transfer(
+        effects = self._delay_if_doubtful(self.leadership.wake(now), now) + self._finish_transfer(
             now
         )
-        view = self._leadership.view
+        view = self.leadership.view
         if self._campaign_at is not None and self._campaign_at <= now and view is not None:
             self._campaign_at = None
             effects.append(Elect(view.epoch))
@@ -585,15 +527,11 @@ class ActiveStandby:
         due = None
         if self._recovery is not None:
             due = self._recovery.next_deadline()
-        elif self._term is not None and not self._leadership.changing:
-            due = self._term.next_late(self._leadership.isr)
-        return earliest(self._leadership.next_deadline(), self._campaign_at, due)
+        elif self._term is not None and not self.leadership.changing:
+            due = self._term.next_late(self.leadership.isr)
+        return earliest(self.leadership.next_deadline(), self._campaign_at, due)
 
     def close(self) -> None:
         """Checkpoint the high watermark and close the log."""
         self._state.note_high_watermark(self._local.high_watermark)
         self.log.close()
-
-
-def _refused(token: int, error: ErrorCode, reason: str) -> Answer:
-    return Answer(token, Refused(error, reason))

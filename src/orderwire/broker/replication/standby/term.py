@@ -23,7 +23,7 @@ from orderwire.broker.replication.standby.messages import (
     Stored,
 )
 from orderwire.broker.replication.view import BrokerId, Loss
-from orderwire.broker.wire.batch import walk
+from orderwire.broker.wire.batch import end_offset
 
 FLIGHTS_MAX = 4
 COPY_BYTES = 1 << 20
@@ -289,7 +289,7 @@ class Term:
             return b"".join(follower.unsent), follower.unsent_end
         records = log.copy(max(follower.sent, log.start_offset), size)
         assert not isinstance(records, Refused), records
-        return records, _end_of(records)
+        return records, end_offset(records)
 
     def _record_sent(self, follower: Follower, end: int, high_watermark: int) -> None:
         follower.sent = end
@@ -418,11 +418,3 @@ def common_end(
         if found == epoch:
             return min(end, ends)
     return None
-
-
-def _end_of(records: bytes) -> int:
-    """Return the offset after the last of these batches."""
-    end = 0
-    for _, header in walk(records):
-        end = header.last_offset + 1
-    return end
