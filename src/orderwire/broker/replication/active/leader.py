@@ -13,7 +13,7 @@ from orderwire.broker.replication.active.assigned import (
     SessionKey,
     sequenced,
 )
-from orderwire.broker.replication.active.member import ActiveMember, Role
+from orderwire.broker.replication.active.member import ActiveMember, ActiveRole
 from orderwire.broker.replication.active.messages import (
     Copied,
     OrphanKnown,
@@ -54,7 +54,7 @@ class _Session:
         """The number of its requests that are in doubt until a round resolves them."""
 
 
-class ActiveLeader(Role):
+class ActiveLeader(ActiveRole):
     """The leader's produce path for one epoch."""
 
     def __init__(self, epoch: int, member: ActiveMember) -> None:

@@ -390,7 +390,7 @@ class ActiveMember:
             self.out.add(Advance(self.files.committed))
 
 
-class Role:
+class ActiveRole:
     """A further part of a replica, which shares the member's files, peers and effects."""
 
     def __init__(self, member: ActiveMember) -> None:

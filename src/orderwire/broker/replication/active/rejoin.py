@@ -4,7 +4,7 @@ orphan the rest, and ask to join. [S004:R8, G13]"""
 from orderwire.base import Instant
 from orderwire.broker.log import LogDamaged
 from orderwire.broker.log.empty import clip_filler, is_compacted, is_filler, is_placeholder
-from orderwire.broker.replication.active.member import ActiveMember, Role
+from orderwire.broker.replication.active.member import ActiveMember, ActiveRole
 from orderwire.broker.replication.active.messages import (
     CaughtUp,
     CommittedLog,
@@ -15,7 +15,7 @@ from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.wire.batch import CONTROL, BatchHeader, read_header, walk
 
 
-class IsrRejoining(Role):
+class IsrRejoining(ActiveRole):
     """A replica's side of rejoining the ISR."""
 
     def __init__(self, member: ActiveMember) -> None:

@@ -10,7 +10,7 @@ import msgspec
 from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.replication.active.batch_store import BatchPlace
 from orderwire.broker.replication.active.files import Identity
-from orderwire.broker.replication.active.member import ActiveMember, Role
+from orderwire.broker.replication.active.member import ActiveMember, ActiveRole
 from orderwire.broker.replication.active.messages import (
     OrphanKnown,
     OrphanLater,
@@ -32,7 +32,7 @@ _Key = tuple[int, int, int]
 """An idempotent producer's id, epoch and first sequence."""
 
 
-class Republisher(Role):
+class Republisher(ActiveRole):
     """Offers one replica's orphans to the leader, and removes them once they are committed."""
 
     def __init__(self, member: ActiveMember) -> None:

@@ -5,7 +5,7 @@ from orderwire.base import NS_PER_MS, Instant
 from orderwire.base.time import earliest
 from orderwire.broker.flush import Flush
 from orderwire.broker.replication.active.leader import ActiveLeader
-from orderwire.broker.replication.active.member import Role
+from orderwire.broker.replication.active.member import ActiveRole
 from orderwire.broker.replication.active.messages import (
     CaughtUp,
     Closed,
@@ -46,7 +46,7 @@ _RECOVERY_FACTOR = 10
 """Round timeouts allowed for a recovery's copying, whose size is not limited like a round's."""
 
 
-class Rounds(Role):
+class Rounds(ActiveRole):
     """The rounds of one epoch. At most one is open, and the first is the recovery round."""
 
     def __init__(self, original: ActiveLeader, now: Instant) -> None:

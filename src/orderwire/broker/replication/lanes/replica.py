@@ -115,7 +115,7 @@ class ActiveActiveLanes(BrokerReplica):
             LaneCommit: self.member.commit,
             LaneResend: self._resend,
             LaneCollect: self.member.collect,
-            LaneState: self._state,
+            LaneState: self._member_state,
             LaneFetch: self.member.serve,
             LaneLog: self.member.log_part,
             LaneDiverged: self.member.diverged,
@@ -404,7 +404,7 @@ class ActiveActiveLanes(BrokerReplica):
             return []
         return self.leader.record_done(source, message, now) + self.push(now)
 
-    def _state(self, source: BrokerId, message: LaneState, now: Instant) -> Effects:
+    def _member_state(self, source: BrokerId, message: LaneState, now: Instant) -> Effects:
         if self.leader is None or message.epoch != self.leader.epoch:
             return []
         return self.leader.state(source, message, now)
