@@ -1,6 +1,6 @@
 """The group coordinators of one broker: one for each partition of `__consumer_offsets` it leads."""
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from functools import cached_property
 from random import Random
 from typing import Protocol, TypeAlias
@@ -13,19 +13,15 @@ from orderwire.broker.consumer_groups.group_model import (
     DurableRecord,
     GroupAnswer,
     GroupEffects,
-    GroupSettings,
-    JoinResult,
     OffsetRecord,
     Persist,
     ProducerRecord,
-    SyncResult,
 )
 from orderwire.broker.consumer_groups.journal import GroupJournal
 from orderwire.broker.consumer_groups.log_records import decode_record, encode_records
 from orderwire.broker.consumer_groups.patterns import PatternMatcher
 from orderwire.broker.consumer_groups.responses import group_response
 from orderwire.broker.internal_topics import (
-    Failed,
     HeldReply,
     ShardHost,
     StateShard,
@@ -40,33 +36,25 @@ from orderwire.broker.replies import Outcome, Request
 from orderwire.broker.wire.records import KafkaRecord
 from orderwire.kafka.error_codes import ErrorCode
 
-Respond: TypeAlias = Callable[
-    [Request, JoinResult | SyncResult | None], tuple[msgspec.Struct, Failed]
-]
-"""Returns the response to a join or sync, and the function that builds its failure."""
+
+class GroupHost(ShardHost, Protocol):
+    """What group coordinators need in addition."""
+
+    files: Storage
+    chance: Random
 
 
 class Shard(StateShard):
     """The groups in one partition of `__consumer_offsets`."""
 
-    def __init__(
-        self,
-        broker: ShardHost,
-        partition: Partition,
-        settings: GroupSettings,
-        chance: Random,
-        respond: Respond,
-    ) -> None:
+    def __init__(self, broker: GroupHost, partition: Partition) -> None:
         super().__init__(broker, partition)
-        self._groups = GroupCoordinator(settings, chance, broker.topics, broker.retention_clock)
-        self._respond = respond
+        self.groups = GroupCoordinator(
+            broker.settings.groups, broker.chance, broker.topics, broker.retention_clock
+        )
+        """The state machine. Pass its effects to `apply`."""
         self._expected: dict[int, Request] = {}
         self._deleted_while_loading: list[KafkaTopic] = []
-
-    @property
-    def groups(self) -> GroupCoordinator:
-        """The state machine. Pass its effects to `apply`."""
-        return self._groups
 
     def expect(self, request: Request) -> None:
         """Park a join or sync until an effect answers it."""
@@ -81,7 +69,7 @@ class Shard(StateShard):
             if isinstance(effect, GroupAnswer):
                 request = self._expected.pop(effect.token, None)
                 if request is not None and effect.token in parked:
-                    done = self.kept(request, *self._respond(request, effect.result), now)
+                    done = self.kept(request, *group_response(request, effect.result), now)
                     if not isinstance(done, Outcome):
                         parked.answer(effect.token, done)
 
@@ -92,7 +80,7 @@ class Shard(StateShard):
         self, producer_id: int, epoch: int, commit: bool, now: Instant, coordinator_epoch: int = -1
     ) -> ErrorCode:
         """Apply a transaction marker, or return why it is outdated. Follow with `when_durable`."""
-        error, effects = self._groups.end_transaction(
+        error, effects = self.groups.end_transaction(
             producer_id, epoch, coordinator_epoch, now, commit=commit
         )
         self.apply(effects, now)
@@ -100,22 +88,22 @@ class Shard(StateShard):
 
     def open_transactions(self) -> list[ProducerRecord]:
         """Return the producers with pending offsets."""
-        return self._groups.open_transactions()
+        return self.groups.open_transactions()
 
     def fail(self) -> None:
         """Also fail the joins and syncs that wait for other members."""
         super().fail()
         for request in self._expected.values():
-            HeldReply(self._broker.parked, request, *self._respond(request, None)).lost()
+            HeldReply(self._broker.parked, request, *group_response(request, None)).lost()
         self._expected.clear()
 
     def replay(self, record: KafkaRecord, now: Instant) -> None:
         """Apply one record of the log."""
-        self._groups.replay(decode_record(record), now)
+        self.groups.replay(decode_record(record), now)
 
     def replay_loss(self, offsets: range, now: Instant) -> None:
         """Drop pending offsets: if their abort was lost, the next commit would apply them."""
-        self._groups.forget_pending()
+        self.groups.forget_pending()
         if self.is_incomplete:
             name = f"{self.partition.topic}-{self.partition.index}"
             message = (
@@ -127,75 +115,66 @@ class Shard(StateShard):
 
     def prepare(self, now: Instant) -> Generator[None, Instant, None]:
         """Restart the sessions, because members could not send heartbeats during the replay."""
-        for step, group_ids in enumerate(self._groups.steps(of_members=True)):
+        for step, group_ids in enumerate(self.groups.steps(of_members=True)):
             if step:
                 now = yield
-            self._groups.restart_sessions(group_ids, now)
+            self.groups.restart_sessions(group_ids, now)
 
     def topic_deleted(self, topic: KafkaTopic, now: Instant) -> None:
         """Delete a topic's offsets, now or after the replay."""
         if self.loaded:
-            self.apply(self._groups.topic_deleted(topic, now), now)
+            self.apply(self.groups.topic_deleted(topic, now), now)
         else:
             self._deleted_while_loading.append(topic)
 
     def start(self, now: Instant) -> None:
         """Begin to expire offsets, and add topic ids to those of earlier releases."""
-        self._groups.start(now)
+        self.groups.start(now)
         for topic in self._deleted_while_loading:
             self.topic_deleted(topic, now)
         replicas = self._broker.replicas
 
         def assign(then: Instant) -> None:
             if not self.failed and (replicas is None or replicas.cluster.is_sure()):
-                self.apply(self._groups.assign_topic_ids(then), then)
+                self.apply(self.groups.assign_topic_ids(then), then)
 
-        if self._groups.lacks_topic_ids and replicas is None:
+        if self.groups.lacks_topic_ids and replicas is None:
             assign(now)
-        elif self._groups.lacks_topic_ids and replicas is not None:
+        elif self.groups.lacks_topic_ids and replicas is not None:
             replicas.cluster.learn([], assign)
 
     def ids(self) -> Iterable[str]:
         """Return the group ids."""
-        return self._groups.ids()
+        return self.groups.ids()
 
     def records_of(self, key: str) -> Iterable[KafkaRecord]:
         """Return the records that rebuild a group."""
-        return self._encode(self._groups.records_of(key))
+        return self._encode(self.groups.records_of(key))
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        return Instant(1) if self._may_sweep else self._groups.next_deadline()
+        return Instant(1) if self._may_sweep else self.groups.next_deadline()
 
     @property
     def _may_sweep(self) -> bool:
         """A step waits for the last one's records, so that they do not pile up."""
-        return self._groups.is_sweeping and not self.is_keeping
+        return self.groups.is_sweeping and not self.is_keeping
 
     def wake(self, now: Instant) -> None:
         """Act on every deadline at or before `now`."""
-        effects = self._groups.sweep(now) if self._may_sweep else []
-        if effects := effects + self._groups.wake(now):
+        effects = self.groups.sweep(now) if self._may_sweep else []
+        if effects := effects + self.groups.wake(now):
             self.apply(effects, now)
 
 
 Coordinator: TypeAlias = Shard
 
 
-class StandaloneHost(ShardHost, Protocol):
-    """What a standalone broker's coordinator needs in addition."""
-
-    files: Storage
-    chance: Random
-
-
 class Alone(Shard):
     """All groups of a standalone broker."""
 
-    def __init__(self, broker: StandaloneHost) -> None:
-        partition = broker.partition(GROUPS_TOPIC, 0)
-        assert partition is not None
-        super().__init__(broker, partition, broker.settings.groups, broker.chance, group_response)
+    def __init__(self, broker: GroupHost, partition: Partition) -> None:
+        super().__init__(broker, partition)
         self._journal = GroupJournal(broker.files)
         first = partition.log.end_offset == partition.log.recovered_end  # no commit since the start
         self._ends: dict[tuple[str, int], int] = {}
@@ -235,13 +214,13 @@ class Alone(Shard):
         if self._journal.exists:
             records = self._journal.recover()
             for record in records:
-                self._groups.replay(record, now)
+                self.groups.replay(record, now)
             self.apply([Persist(record) for record in records], now)
             if self.failed:
                 return
             self.partition.log.sync()
             self._journal.remove()
-        for step, group_ids in enumerate(self._groups.steps()):
+        for step, group_ids in enumerate(self.groups.steps()):
             if step:
                 now = yield
             self._clamp(group_ids, now)
@@ -249,8 +228,8 @@ class Alone(Shard):
 
     def _clamp(self, group_ids: list[str], now: Instant) -> None:
         if self._unopened:
-            self.unchecked.update(self._groups.with_offsets_in(self._unopened, group_ids))
-        effects = self._groups.clamp_offsets(self._ends, self._intact, group_ids)
+            self.unchecked.update(self.groups.with_offsets_in(self._unopened, group_ids))
+        effects = self.groups.clamp_offsets(self._ends, self._intact, group_ids)
         self.apply(effects, now)
         for each in effects:
             if isinstance(each, Persist) and isinstance(each.record, OffsetRecord):
@@ -270,7 +249,7 @@ class Alone(Shard):
         """Also check some of the groups that have waited for their logs."""
         if self._may_check:
             if self._checking is None:
-                self._checking, self._checked_with = self._groups.steps(), len(self._unopened)
+                self._checking, self._checked_with = self.groups.steps(), len(self._unopened)
             if (group_ids := next(self._checking, None)) is not None:
                 waiting = [each for each in group_ids if each in self.unchecked]
                 self.unchecked.difference_update(waiting)
@@ -294,15 +273,10 @@ class Alone(Shard):
 class Shards(StateShards[Shard]):
     """The group coordinators on one broker."""
 
-    def __init__(
-        self, broker: StandaloneHost, settings: GroupSettings, chance: Random, respond: Respond
-    ) -> None:
-        """`respond` builds the responses to joins and syncs."""
-
+    def __init__(self, broker: GroupHost) -> None:
         def make(partition: Partition) -> Shard:
-            if partition.replica is None:
-                return Alone(broker)
-            return Shard(broker, partition, settings, chance, respond)
+            kind = Alone if partition.replica is None else Shard
+            return kind(broker, partition)
 
         super().__init__(broker, GROUPS_TOPIC, make)
 

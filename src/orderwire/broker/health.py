@@ -2,22 +2,15 @@
 
 from collections.abc import Iterator
 
+from orderwire.broker.metadata.cluster import live_brokers
 from orderwire.broker.replica_manager.replicas import Replicas
-from orderwire.broker.replication.view import BrokerId
 from orderwire.broker.state import BrokerState
-
-
-def live_brokers(replicas: Replicas) -> set[BrokerId]:
-    """Return the registered brokers, without those whose process is known to have exited."""
-    cluster = replicas.cluster
-    registered = (one.broker_id for one in cluster.brokers())
-    return {broker for broker in registered if not cluster.may_have_ended(broker)}
 
 
 def offline_partitions(broker: BrokerState) -> Iterator[tuple[str, int]]:
     """Yield the cluster's partitions without a live leader; standalone, the unreadable ones."""
     replicas = broker.replicas
-    live = set() if replicas is None else live_brokers(replicas)
+    live = set() if replicas is None else live_brokers(replicas.cluster)
     for topic in broker.topics:
         for index in range(topic.partitions):
             if replicas is None:

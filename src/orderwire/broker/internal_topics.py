@@ -120,7 +120,7 @@ class HeldReply:
         """The response that sends the client to look for the coordinator."""
         return reply(self.request, self._failed(ErrorCode.NOT_COORDINATOR), delay_ns=RETRY_DELAY_NS)
 
-    def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
+    def attempt(self, *, at_deadline: bool) -> Reply | None:
         """Fail at the deadline."""
         return self.refusal() if at_deadline else None
 

@@ -20,10 +20,12 @@ the loop:
 from collections import deque
 from contextlib import suppress
 from functools import partial
+from operator import methodcaller
 from struct import Struct
 
 from orderwire.base import NS_PER_MS, Instant
 from orderwire.base.errors import RemoteProtocolError
+from orderwire.base.time import earliest
 from orderwire.broker.commit import GroupCommit
 from orderwire.broker.flush import Flush
 from orderwire.broker.log import (
@@ -33,7 +35,6 @@ from orderwire.broker.log import (
 from orderwire.broker.log.partition import RECOVERY_BATCHES
 from orderwire.broker.metadata.topics import INTERNAL_TOPICS
 from orderwire.broker.partitions import Partition
-from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.broker.replication.replica import SyncWork
 from orderwire.broker.replies import Client, Outcome, Reply, Request
 from orderwire.broker.requests import HANDLERS, unsupported_version
@@ -121,24 +122,19 @@ class Broker(BrokerState):
 
     def next_deadline(self) -> Instant:
         """When `wake` is next due."""
-        due = min(self._next_retention, self._next_checkpoint)
-        if self._retention_left or self._removing:
-            due = Instant(1)
-        of_scrub = self.scrub.next_deadline()
-        if of_scrub is not None:
-            due = min(due, of_scrub)
-        due = min(due, self.cleaner.next_deadline() or due)
-        due = min(due, self.repairs.next_deadline() or due)
-        of_parked = self.parked.next_deadline()
-        if of_parked is not None:
-            due = min(due, of_parked)
-        of_replicas = None if self.replicas is None else self.replicas.next_deadline()
-        if of_replicas is not None:
-            due = min(due, of_replicas)
-        if self._flush_due:
-            due = min(due, *self._flush_due.values())
-        for shards in self.internal.values():
-            due = min(due, shards.next_deadline() or due)
+        due = earliest(
+            Instant(1) if self._retention_left or self._removing else self._next_retention,
+            self._next_checkpoint,
+            self.scrub.next_deadline(),
+            self.cleaner.next_deadline(),
+            self.repairs.next_deadline(),
+            self.parked.next_deadline(),
+            None if self.replicas is None else self.replicas.next_deadline(),
+            self.shards.next_deadline(),
+            self.transactions.next_deadline(),
+            *self._flush_due.values(),
+        )
+        assert due is not None
         return due
 
     def wake(self, now: Instant) -> None:
@@ -287,15 +283,10 @@ class Broker(BrokerState):
                     self.groups_advanced(partition, now)
             elif job is not None:
                 assert self.replicas is not None
-                self._end_sync(self.replicas, partition, job, now)
+                self.replicas.have(partition, methodcaller("end_sync", job, now), now)
             elif self.replicas is not None and partition in self.gate.held:
                 self.replicas.carry_out(partition, [], now)
         self.repairs.reopen_idle(now)
-
-    def _end_sync(
-        self, replicas: Replicas, partition: Partition, job: SyncJob | SyncWork, now: Instant
-    ) -> None:
-        replicas.have(partition, lambda replica: replica.end_sync(job, now), now)
 
     def close(self, now: Instant) -> None:
         """Sync and close all logs."""

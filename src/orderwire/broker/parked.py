@@ -9,7 +9,7 @@ import msgspec
 
 from orderwire.base import NS_PER_MS, Instant
 from orderwire.broker.partitions import Parked
-from orderwire.broker.replies import Reply, Request
+from orderwire.broker.replies import Outcome, Reply, Request
 
 _STALE_DEADLINES_MAX = 1_024
 """Stale deadlines are purged when the heap exceeds twice the parked requests by this many."""
@@ -25,21 +25,11 @@ class Stepped(Parked, Protocol):
         ...
 
 
-class Aside(msgspec.Struct, frozen=True):
-    """A job for a worker thread, and the function that builds the reply from its result."""
-
-    token: int
-    job: Callable[[], bool]
-    then: Callable[[bool], Reply]
-
-
 class ParkedRequests:
     """Every request that is not answered yet, by its token."""
 
-    def __init__(self, broker: object) -> None:
-        self._broker = broker
+    def __init__(self) -> None:
         self._parked: dict[int, Request | Parked] = {}
-        self._asides: list[Aside] = []
         self._deadlines: list[tuple[Instant, int]] = []
         self._woken: dict[int, Parked] = {}
         self._ready: list[tuple[int, Reply]] = []
@@ -76,17 +66,13 @@ class ParkedRequests:
 
     # Without a deadline.
 
-    def hold(self, parked: Parked) -> None:
-        """Keep a request until it is answered, or its handler parks it with a deadline."""
-        self._parked[parked.token] = parked
-
     def run_in_steps(self, stepped: Stepped) -> None:
         """Keep a long request. Such requests take one step at a time, round-robin."""
-        self.hold(stepped)
+        self._parked[stepped.token] = stepped
         self._stepped.append(stepped)
 
     def expect(self, request: Request) -> None:
-        """Keep a join or sync until its coordinator answers it."""
+        """Keep a request until it is answered, or its handler parks it with a deadline."""
         self._parked[request.token] = msgspec.structs.replace(request, body=None)
 
     def answer(self, token: int, done: Reply) -> None:
@@ -94,12 +80,10 @@ class ParkedRequests:
         if self._parked.pop(token, None) is not None:
             self._ready.append((token, done))
 
-    def check_aside(
-        self, request: Request, job: Callable[[], bool], then: Callable[[bool], Reply]
-    ) -> None:
-        """Keep a request while a worker thread runs a check that would block the event loop."""
-        self._parked[request.token] = msgspec.structs.replace(request, body=None)
-        self._asides.append(Aside(request.token, job, then))
+    def resume(self, token: int, handler: Callable[[], Reply | Outcome]) -> None:
+        """Continue to serve an expected request, unless its connection has closed."""
+        if token in self._parked and isinstance(outcome := handler(), Reply):
+            self.answer(token, outcome)
 
     # For the runtime.
 
@@ -114,21 +98,11 @@ class ParkedRequests:
             woken, self._woken = self._woken, {}
             for token, parked in woken.items():
                 if self._parked.get(token) is parked:
-                    done = parked.attempt(self._broker, at_deadline=False)
+                    done = parked.attempt(at_deadline=False)
                     if done is not None:
                         self.finish(parked, done)
         ready, self._ready = self._ready, []
         return ready
-
-    def take_asides(self) -> list[Aside]:
-        """Return the jobs for another thread; `aside_done` must follow each."""
-        asides, self._asides = self._asides, []
-        return asides
-
-    def aside_done(self, aside: Aside, result: bool) -> None:
-        """Answer the request that a job was for, unless its connection is gone."""
-        if self._parked.pop(aside.token, None) is not None:
-            self._ready.append((aside.token, aside.then(result)))
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
@@ -155,6 +129,6 @@ class ParkedRequests:
             _, token = heapq.heappop(self._deadlines)
             parked = self._parked.get(token)
             if parked is not None and not isinstance(parked, Request):
-                done = parked.attempt(self._broker, at_deadline=True)
+                done = parked.attempt(at_deadline=True)
                 assert done is not None, "at its deadline a request is answered with what there is"
                 self.finish(parked, done)

@@ -22,11 +22,8 @@ class Parked(Protocol):
         """The runtime's id for the request."""
         ...
 
-    def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
-        """Return the reply when it has become possible, or the wait is over.
-
-        `broker` is opaque here: a request keeps the state it needs from its creation.
-        """
+    def attempt(self, *, at_deadline: bool) -> Reply | None:
+        """Return the reply when it has become possible, or the wait is over."""
         ...
 
     def leave(self) -> None:

@@ -13,7 +13,6 @@ from orderwire.broker.compaction.cleaner import Cleaner
 from orderwire.broker.compaction.trimming import is_trimmable
 from orderwire.broker.consumer_groups.group_model import GroupEffects
 from orderwire.broker.consumer_groups.journal import GroupJournal
-from orderwire.broker.consumer_groups.responses import group_response
 from orderwire.broker.coordinators import Coordinator, Shards
 from orderwire.broker.disk_usage import DiskUsage
 from orderwire.broker.flush import Flush
@@ -112,7 +111,7 @@ class BrokerState:
         self._cluster_id, self.producer_ids = ProducerIds.open(files, chance)
         self.files = files
         self.chance = chance
-        self.shards = Shards(self, settings.groups, chance, group_response)
+        self.shards = Shards(self)
         """The group coordinators on this broker."""
         self.transactions = TransactionService(self)
         """The transaction coordinators on this broker."""
@@ -134,7 +133,7 @@ class BrokerState:
         self.quotas = Quotas(self.dynamic.document.quotas)
         self.loggers: Loggers | None = None
         self.aside: DoAside = aside or (lambda job, then, now: then(job(), now))
-        self.compress_aside = self.aside
+        self.compress_aside = self.login_aside = self.aside
         self.opening = StandaloneLogs(self, open_log)
         """With `aside`, the stored logs wait here until the runtime calls `opening.start`."""
         self._remove_logs = remove_logs
@@ -150,7 +149,7 @@ class BrokerState:
         """Partitions of a standalone broker that could not be opened."""
         self._damages: list[tuple[Partition, str]] = []
         self.repairs = Repairs(self)
-        self.parked = ParkedRequests(self)
+        self.parked = ParkedRequests()
         self._next_retention = Instant(now + settings.retention_check_ns)
         self._following_start: set[Partition] = set()
         self._removing: dict[Partition, None] = {}

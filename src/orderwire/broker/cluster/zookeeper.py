@@ -1,7 +1,7 @@
 """A broker's ZooKeeper session: registration, metadata watches and the session lease.  [S004:4.6]
 
 There is no controller: every broker watches all metadata, and replicas change their partition's
-znodes by compare-and-set. `ClusterCallbacks` methods run on the event loop, in the order of the
+znodes by compare-and-set. `ClusterMember` methods run on the event loop, in the order of the
 reads.
 
 Leadership is an ephemeral znode, so it ends with the session. A broker that is cut off cannot
@@ -19,7 +19,7 @@ import time
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import Any, Protocol, Self
+from typing import Any, Self
 
 import msgspec
 
@@ -31,7 +31,6 @@ from orderwire.broker.cluster.zookeeper_partition import (
     Coordinated,
     Depose,
     FollowedPartition,
-    PartitionListener,
 )
 from orderwire.broker.cluster.zookeeper_topics import FollowedTopics
 from orderwire.broker.coordination.layout import (
@@ -52,6 +51,7 @@ from orderwire.broker.coordination.layout import (
     decode_number,
     encode,
 )
+from orderwire.broker.metadata.cluster import ClusterMember
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import SetSync
 from orderwire.broker.replication.view import BrokerId
@@ -104,25 +104,6 @@ class ClusterTimes(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Reconnect after this share of the session timeout without a response."""
 
 
-class ClusterCallbacks(PartitionListener, Protocol):
-    """The broker's callbacks for metadata and session changes."""
-
-    def topic_changed(self, topic: KafkaTopic) -> None:
-        """A topic was created, or its partitions, replicas or configs changed."""
-
-    def topic_gone(self, topic_id: bytes) -> None:
-        """A topic was deleted."""
-
-    def brokers_changed(self) -> None:
-        """A registration or a decommissioning mark changed."""
-
-    def session_in_doubt(self, in_doubt: bool) -> None:
-        """The lease expired, so other brokers may lead our partitions, or that doubt has ended."""
-
-    def session_lost(self) -> None:
-        """The session ended, and with it all our leaderships."""
-
-
 class ClusterZookeeper:
     """Registers a broker, reports metadata changes to it, and applies its replicas' effects."""
 
@@ -131,7 +112,7 @@ class ClusterZookeeper:
         ensemble: str,
         me: BrokerId,
         broker: BrokerData,
-        member: ClusterCallbacks,
+        member: ClusterMember,
         *,
         times: ClusterTimes | None = None,
         client: ClientSettings | None = None,

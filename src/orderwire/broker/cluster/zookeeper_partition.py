@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias, assert_never
+from typing import Any, TypeAlias, assert_never
 
 import msgspec
 
@@ -29,6 +29,7 @@ from orderwire.broker.coordination.partition import (
     set_sync,
     switch,
 )
+from orderwire.broker.metadata.cluster import ClusterMember
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.effects import (
     ChangeIsr,
@@ -69,26 +70,13 @@ Coordinated: TypeAlias = (
 )
 
 
-class PartitionListener(Protocol):
-    """Callbacks for changes of a partition's znodes."""
-
-    def viewed(self, topic_id: bytes, index: int, view: PartitionView) -> None:
-        """The view changed, or one of our updates was attempted and this is the outcome."""
-
-    def locked(self, topic_id: bytes, index: int) -> None:
-        """A replica requested a round by creating a child of `lock`."""
-
-    def sync_end_seen(self, topic_id: bytes, index: int, end: int, epoch: int, round: int) -> None:
-        """`syncEnd` has a new value."""
-
-
 class FollowedPartition(ScopeWorker):
     """Keeps a partition's view current, and applies effects one at a time, in order."""
 
     def __init__(
         self,
         scope: SessionScope,
-        seer: PartitionListener,
+        seer: ClusterMember,
         me: BrokerId,
         incarnation: str,
         topic: KafkaTopic,

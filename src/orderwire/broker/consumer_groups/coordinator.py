@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from orderwire.base import NS_PER_MS, Instant
+from orderwire.base.time import earliest
 from orderwire.broker.consumer_groups.consumer_group import JOIN_EPOCH, Match
 from orderwire.broker.consumer_groups.group import ClassicGroup
 from orderwire.broker.consumer_groups.group_model import (
@@ -502,10 +503,7 @@ class GroupCoordinator:
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        due = [self._next_expiry] if self._next_expiry is not None else []
-        if self._due:
-            due.append(self._due[0][0])
-        return min(due, default=None)
+        return earliest(self._next_expiry, self._due[0][0] if self._due else None)
 
     def wake(self, now: Instant) -> GroupEffects:
         """Act on every deadline at or before `now`."""

@@ -7,6 +7,8 @@ sync that has to wait keeps its token; the effects of a later call answer it.
 from collections.abc import Iterable
 from random import Random
 
+from msgspec.structs import replace
+
 from orderwire.base import Instant
 from orderwire.broker.consumer_groups.group_member import GroupMember
 from orderwire.broker.consumer_groups.group_model import (
@@ -67,18 +69,7 @@ class ClassicGroup:
         group.protocol_name = record.protocol_name
         group.leader = record.leader
         for kept in record.members:
-            request = JoinGroup(
-                group_id=record.group_id,
-                member_id=kept.member_id,
-                instance_id=kept.instance_id,
-                client_id=kept.client_id,
-                client_host=kept.client_host,
-                session_timeout_ns=kept.session_timeout_ns,
-                rebalance_timeout_ns=kept.rebalance_timeout_ns,
-                protocol_type=record.protocol_type,
-                protocols=kept.protocols,
-            )
-            member = GroupMember(kept.member_id, request)
+            member = GroupMember(kept.member_id, kept)
             member.assignment = kept.assignment
             member.is_new = False
             member.deadline = Instant(now + kept.session_timeout_ns)
@@ -117,7 +108,8 @@ class ClassicGroup:
         self._extend_session(member, now)
         if self.state is GroupState.STABLE:
             return [GroupAnswer(token, self._sync_result(member))]
-        self._replace_sync_token(member, token, effects)
+        _refuse_sync(member, ErrorCode.REBALANCE_IN_PROGRESS, effects)
+        member.sync_token = token
         if member.member_id == self.leader:
             self._assign(dict(request.assignments), now, effects)
         return effects
@@ -279,10 +271,7 @@ class ClassicGroup:
         )
         self._add(member)
         self._initial_grew = True
-        if self.state is GroupState.PREPARING_REBALANCE:
-            self._complete_if_all_joined(now, effects)
-        else:
-            self._prepare_rebalance(now, effects)
+        self._after_join(now, effects)
 
     def _join_again(
         self,
@@ -301,11 +290,10 @@ class ClassicGroup:
             effects.append(GroupAnswer(token, self._join_result(member)))
             return
         member.take(request)
-        self._replace_join_token(member, token, effects)
-        if self.state is GroupState.PREPARING_REBALANCE:
-            self._complete_if_all_joined(now, effects)
-        else:
-            self._prepare_rebalance(now, effects)
+        # A join that is pending was retried on another connection.
+        _refuse_join(member, ErrorCode.REBALANCE_IN_PROGRESS, effects)
+        member.join_token = token
+        self._after_join(now, effects)
 
     def _replace_static(
         self, member_id: str, request: JoinGroup, token: int, now: Instant, effects: GroupEffects
@@ -313,12 +301,8 @@ class ClassicGroup:
         """Replace a static member by its new incarnation, and fence the old one."""
         assert request.instance_id is not None
         old = self.members.pop(self._static[request.instance_id])
-        if old.join_token is not None:
-            refusal = JoinResult(error=ErrorCode.FENCED_INSTANCE_ID, member_id=old.member_id)
-            effects.append(GroupAnswer(old.join_token, refusal))
-        if old.sync_token is not None:
-            refused = SyncResult(error=ErrorCode.FENCED_INSTANCE_ID)
-            effects.append(GroupAnswer(old.sync_token, refused))
+        _refuse_join(old, ErrorCode.FENCED_INSTANCE_ID, effects)
+        _refuse_sync(old, ErrorCode.FENCED_INSTANCE_ID, effects)
         before = self.protocol_name
         was_leader = self.leader == old.member_id
         member = GroupMember(member_id, request)
@@ -336,36 +320,24 @@ class ClassicGroup:
             )
             return
         member.join_token = token
-        if self.state is GroupState.PREPARING_REBALANCE:
-            self._complete_if_all_joined(now, effects)
-        else:
-            self._prepare_rebalance(now, effects)
+        self._after_join(now, effects)
 
     def _replaced_result(
         self, member: GroupMember, old: GroupMember, was_leader: bool, request: JoinGroup
     ) -> JoinResult:
         """Respond without a rebalance. The assignment is kept, so the leader must not assign."""
+        result = self._join_result(member)
         if not was_leader:
-            return self._join_result(member)
+            return result
         if request.skip_assignment_known:
-            return JoinResult(
-                error=ErrorCode.NONE,
-                member_id=member.member_id,
-                generation=self.generation,
-                protocol_type=self.protocol_type,
-                protocol_name=self.protocol_name,
-                leader=member.member_id,
-                skip_assignment=True,
-                members=self._infos(),
-            )
-        return JoinResult(
-            error=ErrorCode.NONE,
-            member_id=member.member_id,
-            generation=self.generation,
-            protocol_type=self.protocol_type,
-            protocol_name=self.protocol_name,
-            leader=old.member_id,
-        )
+            return replace(result, skip_assignment=True)
+        return replace(result, leader=old.member_id, members=())
+
+    def _after_join(self, now: Instant, effects: GroupEffects) -> None:
+        if self.state is GroupState.PREPARING_REBALANCE:
+            self._complete_if_all_joined(now, effects)
+        else:
+            self._prepare_rebalance(now, effects)
 
     # -- generations ------------------------------------------------------------------------
 
@@ -375,8 +347,7 @@ class ClassicGroup:
             if self.state is GroupState.COMPLETING_REBALANCE:
                 member.assignment = b""
             if member.sync_token is not None:
-                refusal = SyncResult(error=ErrorCode.REBALANCE_IN_PROGRESS)
-                effects.append(GroupAnswer(member.sync_token, refusal))
+                _refuse_sync(member, ErrorCode.REBALANCE_IN_PROGRESS, effects)
                 member.sync_token = None
                 self._extend_session(member, now)
         was_empty = self.state is GroupState.EMPTY
@@ -483,12 +454,8 @@ class ClassicGroup:
             del self._static[member.instance_id]
         if self.leader == member.member_id:
             self.leader = next(iter(self.members), None)
-        if member.join_token is not None:
-            gone = JoinResult(error=ErrorCode.UNKNOWN_MEMBER_ID, member_id=member.member_id)
-            effects.append(GroupAnswer(member.join_token, gone))
-        if member.sync_token is not None:
-            lost = SyncResult(error=ErrorCode.UNKNOWN_MEMBER_ID)
-            effects.append(GroupAnswer(member.sync_token, lost))
+        _refuse_join(member, ErrorCode.UNKNOWN_MEMBER_ID, effects)
+        _refuse_sync(member, ErrorCode.UNKNOWN_MEMBER_ID, effects)
 
     def _after_removal(self, now: Instant, effects: GroupEffects) -> None:
         if self.state in (GroupState.STABLE, GroupState.COMPLETING_REBALANCE):
@@ -503,31 +470,11 @@ class ClassicGroup:
             self._remove(member, effects)
         for member_id in lapsed:
             del self.pending[member_id]
-        if expired or lapsed:
-            self._after_pending(expired, now, effects)
-
-    def _after_pending(
-        self, expired: list[GroupMember], now: Instant, effects: GroupEffects
-    ) -> None:
-        if expired or self.state is GroupState.PREPARING_REBALANCE:
+        if expired or (lapsed and self.state is GroupState.PREPARING_REBALANCE):
             self._after_removal(now, effects)
 
     def _extend_session(self, member: GroupMember, now: Instant) -> None:
         member.deadline = Instant(now + member.session_timeout_ns)
-
-    def _replace_join_token(self, member: GroupMember, token: int, effects: GroupEffects) -> None:
-        if member.join_token is not None:  # a retry on another connection
-            superseded = JoinResult(
-                error=ErrorCode.REBALANCE_IN_PROGRESS, member_id=member.member_id
-            )
-            effects.append(GroupAnswer(member.join_token, superseded))
-        member.join_token = token
-
-    def _replace_sync_token(self, member: GroupMember, token: int, effects: GroupEffects) -> None:
-        if member.sync_token is not None:
-            superseded = SyncResult(error=ErrorCode.REBALANCE_IN_PROGRESS)
-            effects.append(GroupAnswer(member.sync_token, superseded))
-        member.sync_token = token
 
     def _rebalance_timeout_ns(self) -> int:
         return max((m.rebalance_timeout_ns for m in self.members.values()), default=0)
@@ -536,6 +483,10 @@ class ClassicGroup:
 
     def _join_result(self, member: GroupMember) -> JoinResult:
         assert self.leader is not None
+        infos = (
+            MemberInfo(m.member_id, m.instance_id, m.metadata_of(self.protocol_name))
+            for m in self.members.values()
+        )
         return JoinResult(
             error=ErrorCode.NONE,
             member_id=member.member_id,
@@ -543,13 +494,7 @@ class ClassicGroup:
             protocol_type=self.protocol_type,
             protocol_name=self.protocol_name,
             leader=self.leader,
-            members=self._infos() if member.member_id == self.leader else (),
-        )
-
-    def _infos(self) -> tuple[MemberInfo, ...]:
-        return tuple(
-            MemberInfo(m.member_id, m.instance_id, m.metadata_of(self.protocol_name))
-            for m in self.members.values()
+            members=tuple(infos) if member.member_id == self.leader else (),
         )
 
     def _sync_result(self, member: GroupMember) -> SyncResult:
@@ -571,3 +516,14 @@ class ClassicGroup:
             since=self.since,
         )
         effects.append(Persist(self.durable))
+
+
+def _refuse_join(member: GroupMember, error: ErrorCode, effects: GroupEffects) -> None:
+    if member.join_token is not None:
+        refusal = JoinResult(error=error, member_id=member.member_id)
+        effects.append(GroupAnswer(member.join_token, refusal))
+
+
+def _refuse_sync(member: GroupMember, error: ErrorCode, effects: GroupEffects) -> None:
+    if member.sync_token is not None:
+        effects.append(GroupAnswer(member.sync_token, SyncResult(error=error)))

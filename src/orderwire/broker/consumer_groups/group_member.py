@@ -23,7 +23,7 @@ class GroupMember:
         "sync_token",
     )
 
-    def __init__(self, member_id: str, request: JoinGroup) -> None:
+    def __init__(self, member_id: str, request: JoinGroup | MemberRecord) -> None:
         self.member_id = member_id
         self.instance_id = request.instance_id
         self.assignment = b""
@@ -34,8 +34,8 @@ class GroupMember:
         self.deadline = Instant(0)
         self.take(request)
 
-    def take(self, request: JoinGroup) -> None:
-        """Update the member from its latest JoinGroup request."""
+    def take(self, request: JoinGroup | MemberRecord) -> None:
+        """Update the member from its latest JoinGroup request, or from its record."""
         self.client_id = request.client_id
         self.client_host = request.client_host
         self.session_timeout_ns = request.session_timeout_ns

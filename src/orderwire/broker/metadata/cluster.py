@@ -82,17 +82,12 @@ class BrokerAddress(msgspec.Struct, frozen=True):
     """Whether it must not get new replicas."""
 
 
-class Cluster(Protocol):
-    """The cluster operations that a broker uses."""
+class ClusterRegistry(Protocol):
+    """The cluster's brokers, topics and leaders."""
 
     @property
     def cluster_id(self) -> str:
         """The cluster's immutable id, which is the same on every broker."""
-        ...
-
-    @property
-    def me(self) -> BrokerId:
-        """This broker."""
         ...
 
     def is_sure(self) -> bool:
@@ -102,19 +97,8 @@ class Cluster(Protocol):
         """
         ...
 
-    def now(self) -> Instant:
-        """The clock that ends leases, read on each call for the same reason."""
-        ...
-
     def brokers(self) -> Sequence[BrokerAddress]:
         """Return the registered brokers, ascending by id."""
-        ...
-
-    def may_have_ended(self, broker: BrokerId) -> bool:
-        """Whether another broker's process is known or suspected to have exited.
-
-        `brokers` still lists it until its session expires.
-        """
         ...
 
     def view(self, topic: KafkaTopic, index: int) -> PartitionView | None:
@@ -133,15 +117,35 @@ class Cluster(Protocol):
         """Replace the topic with this id, to change its settings, partition count or replicas."""
         ...
 
+    def producer_id(self, done: Callable[[int | Refusal], None]) -> None:
+        """Allocate a producer id that the cluster has never used."""
+        ...
+
+
+class Cluster(ClusterRegistry, Protocol):
+    """The cluster operations that a broker uses."""
+
+    @property
+    def me(self) -> BrokerId:
+        """This broker."""
+        ...
+
+    def now(self) -> Instant:
+        """The clock that ends leases, read on each call for the same reason."""
+        ...
+
+    def may_have_ended(self, broker: BrokerId) -> bool:
+        """Whether another broker's process is known or suspected to have exited.
+
+        `brokers` still lists it until its session expires.
+        """
+        ...
+
     def learn(self, topics: Sequence[str], done: Callable[[Instant], None]) -> None:
         """Refresh the topic list and the named topics from ZooKeeper.
 
         Updates are delivered before `done`, which is called even after a failure, possibly late.
         """
-        ...
-
-    def producer_id(self, done: Callable[[int | Refusal], None]) -> None:
-        """Allocate a producer id that the cluster has never used."""
         ...
 
     def ask(
@@ -173,7 +177,7 @@ class Cluster(Protocol):
 
 
 class ClusterMember(Protocol):
-    """The cluster events that a broker handles, in its own thread."""
+    """The changes of metadata and of the session that a broker handles, in its own thread."""
 
     def topic_changed(self, topic: KafkaTopic) -> None:
         """A topic was created or changed."""
@@ -199,18 +203,6 @@ class ClusterMember(Protocol):
         """The ZooKeeper session has ended."""
         ...
 
-    def connected(self, broker: BrokerId) -> None:
-        """A connection to another broker was established."""
-        ...
-
-    def disconnected(self, broker: BrokerId) -> None:
-        """The connection to a broker broke, or its znode was deleted."""
-        ...
-
-    def links_broken(self) -> None:
-        """Every connection that existed at the last `break_links` has ended."""
-        ...
-
     def locked(self, topic_id: bytes, index: int) -> None:
         """A replica has requested a round, by creating a child of the partition's `lock`."""
         ...
@@ -219,16 +211,16 @@ class ClusterMember(Protocol):
         """The partition's `syncEnd` was written."""
         ...
 
-    def receive(
-        self, topic_id: bytes, index: int, source: BrokerId, message: msgspec.Struct
-    ) -> None:
-        """A message of the partition's replica at another broker.  Raises RemoteProtocolError."""
-        ...
-
 
 def eligible_brokers(cluster: Cluster) -> list[BrokerAddress]:
     """Return the live brokers that may get new replicas."""
     return [one for one in cluster.brokers() if not one.decommissioned]
+
+
+def live_brokers(cluster: Cluster) -> set[BrokerId]:
+    """Return the registered brokers, without those whose process is known to have exited."""
+    registered = (one.broker_id for one in cluster.brokers())
+    return {broker for broker in registered if not cluster.may_have_ended(broker)}
 
 
 def placed(

@@ -15,7 +15,7 @@ from hashlib import blake2b
 from orderwire.base import NS_PER_S, Instant
 from orderwire.base.caches import trim
 from orderwire.broker.log import Refused
-from orderwire.broker.metadata.cluster import Cluster, Question
+from orderwire.broker.metadata.cluster import Cluster, Question, live_brokers
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replication.view import BrokerId
 
@@ -104,8 +104,7 @@ class LaneRanks:
 
     def _resolve(self, topic: KafkaTopic, client: int, request: _Request) -> None:
         cluster = self._cluster
-        live = {one.broker_id for one in cluster.brokers()} - {cluster.me}
-        peers = sorted(broker for broker in live if not cluster.may_have_ended(broker))
+        peers = sorted(live_brokers(cluster) - {cluster.me})
         answers: list[int | Refused] = []
 
         def finish(rank: int | Refused) -> None:

@@ -12,6 +12,7 @@ from typing import Protocol
 import msgspec
 
 from orderwire.base import NS_PER_MS, NS_PER_S, Instant
+from orderwire.base.time import earliest
 from orderwire.broker.coordination.reassignment import finish_moves, may_finish
 from orderwire.broker.metadata.cluster import eligible_brokers
 from orderwire.broker.metadata.racks import Racks, free_brokers, next_replica
@@ -65,9 +66,7 @@ class BrokerUpkeep:
 
     def look_soon(self, now: Instant) -> None:
         """Schedule a check within `SETTLE_NS`, after a metadata change."""
-        due = Instant(now + SETTLE_NS)
-        if self._check_at is None or due < self._check_at:
-            self._check_at = due
+        self._check_at = earliest(self._check_at, Instant(now + SETTLE_NS))
 
     def finish_soon(self, now: Instant) -> None:
         """A partition may have switched to the target of its move."""
@@ -76,9 +75,7 @@ class BrokerUpkeep:
 
     def next_deadline(self) -> Instant | None:
         """When `wake` is next due."""
-        if self._finish_at is None or self._check_at is None:
-            return self._finish_at or self._check_at
-        return min(self._finish_at, self._check_at)
+        return earliest(self._finish_at, self._check_at)
 
     def wake(self, now: Instant) -> None:
         """Run the checks that are due."""

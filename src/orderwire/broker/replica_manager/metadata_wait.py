@@ -14,6 +14,7 @@ from typing import TypeAlias
 import msgspec
 
 from orderwire.base import NS_PER_MS, NS_PER_S, Instant
+from orderwire.broker.metadata.cluster import live_brokers
 from orderwire.broker.metadata.topics import KafkaTopic, TopicStore
 from orderwire.broker.ports import (
     ClusterAccess,
@@ -231,7 +232,11 @@ class Settling:
     def _probes_finished(self, waiting: _Waiting, now: Instant) -> None:
         """Wait for the leaderless partitions. Usually nothing has changed, which saves a check."""
         lack = waiting.lack
-        if lack.missing or lack.news != self._update_count or lack.leading != self._live_brokers():
+        if (
+            lack.missing
+            or lack.news != self._update_count
+            or lack.leading != live_brokers(self._replicas.cluster)
+        ):
             lack = self._recheck(lack, now)
         self._await_leaders(waiting, lack.missing, now)
 
@@ -239,7 +244,7 @@ class Settling:
 
     def _find_missing(self, named: Sequence[Named], now: Instant, bytes_held: int = 0) -> Lack:
         """Check all topics in one pass, since a Metadata request can name hundreds."""
-        leading = self._live_brokers()
+        leading = live_brokers(self._replicas.cluster)
         lack = Lack(named, bytes_held, leading, self._update_count)
         leaders: dict[BrokerId, tuple[KafkaTopic, int]] = {}
         for one in named:
@@ -272,11 +277,6 @@ class Settling:
     def _recheck(self, lack: Lack, now: Instant) -> Lack:
         return self._find_missing(lack.named, now, lack.bytes_held)
 
-    def _live_brokers(self) -> set[BrokerId]:
-        cluster = self._replicas.cluster
-        alive = (one.broker_id for one in cluster.brokers())
-        return {broker for broker in alive if not cluster.may_have_ended(broker)}
-
     def _leaders(
         self, topic: KafkaTopic, index: int, leading: set[BrokerId], *, lanes: bool
     ) -> Sequence[BrokerId]:
@@ -303,7 +303,7 @@ class Settling:
 
     def _is_led(self, topic: KafkaTopic, index: int, *, here: bool) -> bool:
         lanes = has_lanes(self._broker.topics, topic)
-        leaders = self._leaders(topic, index, self._live_brokers(), lanes=lanes)
+        leaders = self._leaders(topic, index, live_brokers(self._replicas.cluster), lanes=lanes)
         return self._is_ready(topic, index, leaders, here=here or not lanes)
 
     def _await_leaders(self, waiting: _Waiting, missing: set[_Key], now: Instant) -> None:

@@ -26,10 +26,7 @@ class SuspendedReplicas:
     """The suspended replicas of one broker."""
 
     def __init__(
-        self,
-        cluster: Cluster,
-        reopen: Callable[[bytes, int], None],
-        disks: DiskHealth | None = None,
+        self, cluster: Cluster, reopen: Callable[[bytes, int], None], disks: DiskHealth
     ) -> None:
         self._disks = disks
         self._cluster = cluster
@@ -65,7 +62,7 @@ class SuspendedReplicas:
 
     def check(self, now: Instant, *, full: bool) -> None:
         """Reopen the replicas that have a good disk or are needed, and trim the others."""
-        hung = self._disks is not None and self._disks.hung
+        hung = self._disks.hung
         if not (full or hung):
             self.needed.clear()
         before, self._leaderless_since = self._leaderless_since, {}
@@ -87,12 +84,10 @@ class SuspendedReplicas:
 
     def _must_serve(self, topic: KafkaTopic, view: PartitionView | None) -> bool:
         me, disks = self._cluster.me, self._disks
-        if view is None or (disks is not None and disks.can_spare(me, topic, view)):
+        if view is None or disks.can_spare(me, topic, view):
             return False
         # A very slow disk can still follow a leader; a full one cannot.
-        return (disks is not None and disks.hung) or (
-            me in view.isr and view.original in (None, me)
-        )
+        return disks.hung or (me in view.isr and view.original in (None, me))
 
     def _trim(self, key: _Key, now_ms: int, start: int | Refused) -> None:
         if isinstance(start, Refused) or key not in self._suspended:

@@ -1,5 +1,6 @@
 """Handlers for SASL authentication, and for the administration of users and ACLs."""
 
+from collections import Counter
 from functools import partial
 
 from orderwire.base import Instant
@@ -19,7 +20,7 @@ from orderwire.broker.security.acls import (
     match_filters,
 )
 from orderwire.broker.security.credentials import SCRAM, Credential, check_user
-from orderwire.broker.security.guard import Change, Done
+from orderwire.broker.security.guard import Change
 from orderwire.broker.security.listed import revoke_listed_password
 from orderwire.broker.security.login import Challenge, CheckAside, LoggedIn, LoginRefusal
 from orderwire.broker.state import BrokerState
@@ -86,20 +87,18 @@ def sasl_authenticate(broker: BrokerState, request: Request, now: Instant) -> Re
         error = ErrorCode.ILLEGAL_SASL_STATE
         return reply(request, SaslAuthenticateResponse(error_code=error, error_message=message))
     result = login.authenticate(bytes(request.body.auth_bytes))
-    if isinstance(result, CheckAside):
-        guard = broker.guard
-        assert guard is not None
-        broker.parked.check_aside(
-            request, partial(guard.accounts.is_right, result.login), partial(_checked, request)
+    if not isinstance(result, CheckAside):
+        return _login_reply(request, result)
+
+    def checked(is_right: bool, later: Instant) -> None:
+        broker.parked.resume(
+            request.token, lambda: _login_reply(request, login.checked(is_right=is_right))
         )
-        return Outcome.PARKED
-    return _login_reply(request, result)
 
-
-def _checked(request: Request, is_right: bool) -> Reply:
-    login = request.client.login
-    assert login is not None
-    return _login_reply(request, login.checked(is_right=is_right))
+    assert broker.guard is not None
+    broker.parked.expect(request)
+    broker.login_aside(partial(broker.guard.accounts.is_right, result.login), checked, now)
+    return Outcome.PARKED
 
 
 def _login_reply(request: Request, result: Challenge | LoggedIn | LoginRefusal) -> Reply:
@@ -280,20 +279,17 @@ def describe_users(broker: BrokerState, request: Request, now: Instant) -> Reply
 def alter_users(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
     """Set and remove credentials. A user without any is deleted."""
     body = request.body
-    named = [(one.name, one.mechanism) for one in (*body.deletions, *body.upsertions)]
+    named = Counter((one.name, one.mechanism) for one in (*body.deletions, *body.upsertions))
     names = sorted({name for name, _ in named})
+    repeated = {name for (name, _), count in named.items() if count > 1}
     refusal = _refusal(broker, request, Operation.ALTER, users=True)
     parts: list[Part] = []
     for name in names:
-        part: Part = refusal
-        if part is None and len({n for n in named if n[0] == name}) != sum(
-            n[0] == name for n in named
-        ):
+        if refusal is None and name in repeated:
             message = f"the request names a credential of {name!r} more than once"
-            part = Refusal(ErrorCode.DUPLICATE_RESOURCE, message)
-        if part is None:
-            part = _altering(broker, request, name)
-        parts.append(part)
+            parts.append(Refusal(ErrorCode.DUPLICATE_RESOURCE, message))
+        else:
+            parts.append(refusal or _altering(broker, request, name))
 
     def respond(results: list[Refusal | None]) -> AlterUserScramCredentialsResponse:
         return AlterUserScramCredentialsResponse(
@@ -327,11 +323,7 @@ def _altering(broker: BrokerState, request: Request, name: str) -> Part:
                 kept[made.mechanism.value] = made.to_text()
     except LocalProtocolError as error:
         return Refusal(ErrorCode.UNACCEPTABLE_CREDENTIAL, str(error))
-
-    def put(done: Done) -> None:
-        store.put_user(name, kept, done)
-
-    return put
+    return partial(store.put_user, name, kept)
 
 
 def _credential_of(ask: ScramCredentialUpsertion) -> Credential:

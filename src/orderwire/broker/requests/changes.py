@@ -19,12 +19,14 @@ from orderwire.kafka.error_codes import ErrorCode
 _WAIT_MAX_NS = 60 * NS_PER_S
 _AWAITED_PARTITIONS_MAX = 128
 """The creation of a larger topic is answered before its leaders are elected, as in Kafka."""
-_TIMED_OUT = Refusal(ErrorCode.REQUEST_TIMED_OUT, "the change timed out; it may still be applied")
+TIMED_OUT = Refusal(ErrorCode.REQUEST_TIMED_OUT, "the change timed out; it may still be applied")
 
 Step: TypeAlias = Callable[[Done], None]
 """Starts a change, and calls its argument once the change is applied or refused."""
 Part: TypeAlias = Step | Refusal | None
 """One part of a request: a step to run, a refusal, or None if it has already succeeded."""
+Respond: TypeAlias = Callable[[list[Refusal | None]], msgspec.Struct]
+"""Builds the response from the parts' results. A `Reply` is sent as it is."""
 
 
 class Changing:
@@ -35,7 +37,7 @@ class Changing:
         broker: BrokerState,
         request: Request,
         parts: Sequence[Part],
-        respond: Callable[[list[Refusal | None]], msgspec.Struct],
+        respond: Respond,
     ) -> None:
         self._broker = broker
         self._request = request
@@ -46,7 +48,7 @@ class Changing:
         steps: list[tuple[int, Step]] = []
         for position, part in enumerate(parts):
             if callable(part):
-                self._results.append(_TIMED_OUT)
+                self._results.append(TIMED_OUT)
                 self._missing.add(position)
                 steps.append((position, part))
             else:
@@ -64,7 +66,8 @@ class Changing:
         """The reply, when every part is done."""
         if self._missing:
             return None
-        return reply(self._request, self._respond(self._results))
+        response = self._respond(self._results)
+        return response if isinstance(response, Reply) else reply(self._request, response)
 
     def _done(self, position: int, refusal: Refusal | None) -> None:
         if position not in self._missing:
@@ -75,7 +78,7 @@ class Changing:
         if done is not None and self._begun:
             self._broker.parked.finish(self, done)
 
-    def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
+    def attempt(self, *, at_deadline: bool) -> Reply | None:
         """Return the reply if it is ready. At the deadline, unfinished parts time out."""
         if at_deadline:
             self._missing.clear()
@@ -89,7 +92,7 @@ def carried_out(
     broker: BrokerState,
     request: Request,
     parts: Sequence[Part],
-    respond: Callable[[list[Refusal | None]], msgspec.Struct],
+    respond: Respond,
     timeout_ms: int,
     now: Instant,
 ) -> Reply | Outcome:

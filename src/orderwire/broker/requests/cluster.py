@@ -6,11 +6,12 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from orderwire.base import NS_PER_S, Instant
+from orderwire.base import Instant
 from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.metadata.cluster import (
     GROUPS_TOPIC,
     BrokerAddress,
+    Done,
     group_partition,
     named_leader,
 )
@@ -22,7 +23,7 @@ from orderwire.broker.replica_manager.metadata_wait import has_lanes
 from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.broker.replication.view import BrokerId, PartitionView
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
-from orderwire.broker.requests.changes import made_by_itself
+from orderwire.broker.requests.changes import TIMED_OUT, carried_out, made_by_itself
 from orderwire.broker.requests.permission import (
     authorized_operations,
     may_create,
@@ -69,7 +70,7 @@ _KEY_TYPE_GROUP = 0
 _KEY_TYPE_TRANSACTION = 1
 _ENDPOINT_BROKERS = 1
 _NOT_REQUESTED = -(1 << 31)
-_PRODUCER_ID_WAIT_NS = 10 * NS_PER_S
+_PRODUCER_ID_WAIT_MS = 10_000
 _UNSUPPORTED_ENDPOINT_TYPE = 115
 _HEAD = Struct(">ii")
 _SASL_KEYS = (ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE)
@@ -214,18 +215,14 @@ def _describe_requested(
     name, topic_id = ask.name, ask.topic_id
     if name is None or (not name and any(topic_id)):  # Java sends an empty name with an id
         by_id = broker.topics.by_id(bytes(topic_id))
-        if by_id is None:
-            error = ErrorCode.UNKNOWN_TOPIC_ID
-            return MetadataResponseTopic(error_code=error, name=None, topic_id=bytes(topic_id))
-        if not may_topic(broker, request, Operation.DESCRIBE, by_id.name):
+        if by_id is None or not may_topic(broker, request, Operation.DESCRIBE, by_id.name):
             error = ErrorCode.UNKNOWN_TOPIC_ID
             return MetadataResponseTopic(error_code=error, name=None, topic_id=bytes(topic_id))
         return described(by_id)
-    if not may_topic(broker, request, Operation.DESCRIBE, name):
-        error = ErrorCode.TOPIC_AUTHORIZATION_FAILED
-        return MetadataResponseTopic(error_code=error, name=name, topic_id=ZERO_UUID)
     topic = broker.topics.get(name)
-    if topic is None and create and not may_create(broker, request, name):
+    if not may_topic(broker, request, Operation.DESCRIBE, name) or (
+        topic is None and create and not may_create(broker, request, name)
+    ):
         error = ErrorCode.TOPIC_AUTHORIZATION_FAILED
         return MetadataResponseTopic(error_code=error, name=name, topic_id=ZERO_UUID)
     if topic is None and create:
@@ -423,44 +420,24 @@ def init_producer_id(broker: BrokerState, request: Request, now: Instant) -> Rep
         return reply(request, InitProducerIdResponse(error_code=error, producer_epoch=-1))
     if broker.replicas is None:
         return reply(request, InitProducerIdResponse(producer_id=broker.producer_ids.take()))
-    waiting = _ProducerIdWaiting(broker, request)
-    broker.replicas.cluster.producer_id(waiting.given)
-    if waiting.done is not None:
-        return waiting.done
-    waiting.parked = True
-    broker.parked.park(waiting, Instant(now + _PRODUCER_ID_WAIT_NS))
-    return Outcome.PARKED
+    cluster, producer_id = broker.replicas.cluster, -1
 
+    def allocate(done: Done) -> None:
+        def given(result: int | Refusal) -> None:
+            nonlocal producer_id
+            if isinstance(result, Refusal):
+                done(result)
+            else:
+                producer_id = result
+                done(None)
 
-class _ProducerIdWaiting:
-    """An InitProducerId request that waits for the cluster to allocate an id."""
+        cluster.producer_id(given)
 
-    def __init__(self, broker: BrokerState, request: Request) -> None:
-        self._broker = broker
-        self._request = request
-        self.done: Reply | None = None
-        self.parked = False
+    def respond(results: list[Refusal | None]) -> Reply:
+        if (refusal := results[0]) is None:
+            return reply(request, InitProducerIdResponse(producer_id=producer_id))
+        error = ErrorCode.COORDINATOR_NOT_AVAILABLE if refusal is TIMED_OUT else refusal.error
+        response = InitProducerIdResponse(error_code=error, producer_epoch=-1)
+        return reply(request, response, delay_ns=RETRY_DELAY_NS)
 
-    @property
-    def token(self) -> int:
-        return self._request.token
-
-    def given(self, result: int | Refusal) -> None:
-        if isinstance(result, Refusal):
-            response = InitProducerIdResponse(error_code=result.error, producer_epoch=-1)
-            self.done = reply(self._request, response, delay_ns=RETRY_DELAY_NS)
-        else:
-            self.done = reply(self._request, InitProducerIdResponse(producer_id=result))
-        if self.parked:
-            self._broker.parked.finish(self, self.done)
-
-    def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
-        if at_deadline and self.done is None:
-            self.parked = False
-            self.given(
-                Refusal(ErrorCode.COORDINATOR_NOT_AVAILABLE, "timed out allocating a producer id")
-            )
-        return self.done
-
-    def leave(self) -> None:
-        self.parked = False
+    return carried_out(broker, request, [allocate], respond, _PRODUCER_ID_WAIT_MS, now)

@@ -11,6 +11,7 @@ from orderwire.broker.replica_manager.unclean_election import put_in_place
 from orderwire.broker.replication.view import PartitionView
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
+from orderwire.broker.requests.configs import outcome
 from orderwire.broker.requests.permission import may_cluster
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import ErrorCode
@@ -57,10 +58,7 @@ def elect_leaders(broker: BrokerState, request: Request, now: Instant) -> Reply 
     def respond(results: list[Refusal | None]) -> ElectLeadersResponse:
         found: dict[str, list[PartitionResult]] = {}
         for (name, index), refusal in zip(asked, results, strict=True):
-            result = PartitionResult(index, ErrorCode.NONE, None)
-            if refusal is not None:
-                result = PartitionResult(index, refusal.error, refusal.message)
-            found.setdefault(name, []).append(result)
+            found.setdefault(name, []).append(PartitionResult(index, *outcome(refusal)))
         return ElectLeadersResponse(
             replica_election_results=[
                 ReplicaElectionResult(name, some) for name, some in found.items()
@@ -87,37 +85,28 @@ def _plan_election(broker: BrokerState, kind: int, name: str, index: int, now: I
     if view is None or view.original is None or view.preferred not in view.isr:
         message = f"{name}-{index}: the preferred replica is not in sync, or there is no leader"
         return Refusal(ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE, message)
-    return _LeaderTransfer(broker, topic, index, now)
+    return partial(_transfer, broker, topic, index, now)
 
 
 def _preferred_leads(view: PartitionView) -> bool:
     return view.original == view.preferred
 
 
-class _LeaderTransfer:
-    """The step that transfers one partition's leadership to its preferred replica."""
+def _transfer(broker: BrokerState, topic: KafkaTopic, index: int, now: Instant, done: Done) -> None:
+    """Request a transfer to the preferred replica; call `done` once it succeeds or is refused."""
+    replicas = broker.replicas
+    assert replicas is not None
+    view = replicas.cluster.view(topic, index)
+    leader = None if view is None else view.original
 
-    def __init__(self, broker: BrokerState, topic: KafkaTopic, index: int, now: Instant) -> None:
-        self._broker = broker
-        self._topic = topic
-        self._index = index
-        self._now = now
+    def responded(result: int | Refused) -> None:
+        if isinstance(result, Refused):
+            done(Refusal(result.error, result.message))
 
-    def __call__(self, done: Done) -> None:
-        """Request the transfer from the leader, and call `done` once it succeeds or is refused."""
-        replicas = self._broker.replicas
-        assert replicas is not None
-        view = replicas.cluster.view(self._topic, self._index)
-        leader = None if view is None else view.original
-
-        def responded(result: int | Refused) -> None:
-            if isinstance(result, Refused):
-                done(Refusal(result.error, result.message))
-
-        replicas.when(self._topic, self._index, _preferred_leads, done)
-        if leader == replicas.me:
-            partition = self._broker.partition(self._topic.name, self._index)
-            assert partition is not None
-            responded(replicas.questions.hand_over(partition, self._now) or 0)
-        elif leader is not None:
-            replicas.cluster.ask(leader, Question.HAND_OVER, self._topic, self._index, 0, responded)
+    replicas.when(topic, index, _preferred_leads, done)
+    if leader == replicas.me:
+        partition = broker.partition(topic.name, index)
+        assert partition is not None
+        responded(replicas.questions.hand_over(partition, now) or 0)
+    elif leader is not None:
+        replicas.cluster.ask(leader, Question.HAND_OVER, topic, index, 0, responded)

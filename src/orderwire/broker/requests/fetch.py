@@ -3,6 +3,8 @@
 Fetch sessions are not supported. Every response has session id 0, so clients send full requests.
 """
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from orderwire.base import NS_PER_MS, Instant
@@ -10,6 +12,7 @@ from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.log import LogDamaged, PartitionLog, Refused, StorageError
 from orderwire.broker.partitions import Partition
 from orderwire.broker.repair.reading import committed_end, committed_limit, has_doubts
+from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.broker.replication.settings import Mode
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply, reply_of_parts
 from orderwire.broker.requests.permission import may_topic, unseen_topic
@@ -47,21 +50,21 @@ def fetch(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcom
         request = replace(request, body=body)
     plan = FetchPlan(broker, request, now)
     wait_ns = min(request.body.max_wait_ms * NS_PER_MS, broker.settings.fetch_wait_max_ns)
-    if plan.is_beyond(broker):  # allow time to query the leader; an error is delayed anyway
+    if plan.is_beyond():  # allow time to query the leader; an error is delayed anyway
         wait_ns = max(wait_ns, RETRY_DELAY_NS)
-    done = plan.attempt(broker, at_deadline=wait_ns <= 0)
+    done = plan.attempt(at_deadline=wait_ns <= 0)
     if done is not None:
         return done
     plan.join()
     broker.parked.park(plan, Instant(now + wait_ns))
-    plan.want(broker, now)
+    plan.want(now)
     return Outcome.PARKED
 
 
 class FetchPlan:
     """One fetch request, with its partitions resolved."""
 
-    __slots__ = ("_broker", "_ends", "_read_replicas", "_topics", "request")
+    __slots__ = ("_broker", "_ends", "_local", "_read_replicas", "_topics", "request")
 
     def __init__(self, broker: BrokerState, request: Request, now: Instant) -> None:
         self._broker = broker
@@ -81,98 +84,83 @@ class FetchPlan:
             asked = [(one, broker.partition(name, one.partition)) for one in topic.partitions]
             count += len(asked)
             self._topics.append((name, bytes(topic.topic_id), asked))
+        self._local = [
+            (ask, each) for _, _, asked in self._topics for ask, each in asked if each is not None
+        ]
+        """The requested partitions that are open on this broker."""
         limit = broker.settings.fetch_partitions_max
         if count > limit:
             raise RemoteProtocolError(f"a fetch of {count} partitions exceeds the limit of {limit}")
         if broker.replicas is not None and request.version >= _PREFERRED_FROM:
-            self._redirect(broker, now)
+            self._redirect(broker.replicas, now)
 
     @property
     def token(self) -> int:
         """The runtime's id for the request."""
         return self.request.token
 
-    def _redirect(self, broker: BrokerState, now: Instant) -> None:
+    def _redirect(self, replicas: Replicas, now: Instant) -> None:
         """As leader of active-active partitions, redirect consumers round-robin over the ISR.
 
         A consumer that returns on the same connection is served here for `redirect_ns`.
         [S004:6.2.3]
         """
         redirected = self.request.client.redirected
-        replicas = broker.replicas
-        assert replicas is not None
-        for _, _, asked in self._topics:
-            for _, partition in asked:
-                if (
-                    partition is None
-                    or partition.mode is not Mode.ACTIVE_ACTIVE
-                    or redirected.get(partition, 0) > now
-                    or not replicas.is_original(partition)
-                ):
-                    continue
-                redirected[partition] = now + broker.settings.redirect_ns
-                readers = replicas.readers(partition)
-                if readers:
-                    reader = readers[partition.readers_turn % len(readers)]
-                    partition.readers_turn += 1
-                    if reader != replicas.me:
-                        self._read_replicas[partition] = reader
+        for _, partition in self._local:
+            if (
+                partition.mode is not Mode.ACTIVE_ACTIVE
+                or redirected.get(partition, 0) > now
+                or not replicas.is_original(partition)
+            ):
+                continue
+            redirected[partition] = now + self._broker.settings.redirect_ns
+            readers = replicas.readers(partition)
+            if readers:
+                reader = readers[partition.readers_turn % len(readers)]
+                partition.readers_turn += 1
+                if reader != replicas.me:
+                    self._read_replicas[partition] = reader
 
-    def is_beyond(self, broker: BrokerState) -> bool:
+    def is_beyond(self) -> bool:
         """Whether a fetch offset is above the high watermark of a local follower.
 
         Only the leader knows whether such an offset is out of range.
         """
-        return broker.replicas is not None and any(
-            partition is not None
-            and ask.fetch_offset > partition.high_watermark
-            and not broker.replicas.is_original(partition)
-            for _, _, asked in self._topics
-            for ask, partition in asked
+        replicas = self._broker.replicas
+        return replicas is not None and any(
+            ask.fetch_offset > partition.high_watermark and not replicas.is_original(partition)
+            for ask, partition in self._local
         )
 
-    def _request_log_end(self, broker: BrokerState, partition: Partition, now: Instant) -> None:
-        """Request the leader's log end, to decide whether the fetch offset is out of range."""
-        assert broker.replicas is not None
+    def _on_log_end(self, partition: Partition, end: int | Refused) -> None:
+        """Take the leader's log end, which decides whether the fetch offset is out of range."""
+        if isinstance(end, int):
+            self._ends[partition] = end
+            self._broker.parked.look_again({self.token: self})
 
-        def responded(end: int | Refused) -> None:
-            if isinstance(end, int):
-                self._ends[partition] = end
-                broker.parked.look_again({self.token: self})
-
-        broker.replicas.questions.end_of(partition, responded, now)
-
-    def want(self, broker: BrokerState, now: Instant) -> None:
+    def want(self, now: Instant) -> None:
         """Notify the replicas whose high watermark this fetch waits at.  [S004:R9]"""
-        if broker.replicas is None:
+        replicas = self._broker.replicas
+        if replicas is None:
             return
-        for _, _, asked in self._topics:
-            for ask, partition in asked:
-                if (
-                    partition is not None
-                    and partition.replica is not None
-                    and ask.fetch_offset >= partition.high_watermark
-                ):
-                    broker.replicas.wanted(partition, now)
-                    beyond = ask.fetch_offset > partition.high_watermark
-                    if beyond and not broker.replicas.is_original(partition):
-                        self._request_log_end(broker, partition, now)
+        for ask, partition in self._local:
+            if partition.replica is not None and ask.fetch_offset >= partition.high_watermark:
+                replicas.wanted(partition, now)
+                beyond = ask.fetch_offset > partition.high_watermark
+                if beyond and not replicas.is_original(partition):
+                    replicas.questions.end_of(partition, partial(self._on_log_end, partition), now)
 
     def join(self) -> None:
         """Register this fetch as waiting at each of its partitions."""
-        for _, _, asked in self._topics:
-            for _, partition in asked:
-                if partition is not None:
-                    partition.waiting[self.request.token] = self
+        for _, partition in self._local:
+            partition.waiting[self.request.token] = self
 
     def leave(self) -> None:
         """Remove this fetch from the waiting requests of its partitions."""
-        for _, _, asked in self._topics:
-            for _, partition in asked:
-                if partition is not None:
-                    partition.waiting.pop(self.request.token, None)
+        for _, partition in self._local:
+            partition.waiting.pop(self.request.token, None)
 
-    def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
+    def attempt(self, *, at_deadline: bool) -> Reply | None:
         """Return the reply when there is enough to send, or the wait is over."""
         body = self.request.body
         left = min(body.max_bytes, self._broker.settings.fetch_bytes_max)
@@ -188,13 +176,7 @@ class FetchPlan:
             for ask, partition in asked:
                 checked = 0 if partition is None else partition.log.checked_batches
                 answer = self._read(
-                    self._broker,
-                    name,
-                    ask,
-                    partition,
-                    left,
-                    first=total == 0,
-                    at_deadline=at_deadline,
+                    name, ask, partition, left, first=total == 0, at_deadline=at_deadline
                 )
                 if answer.error_code:
                     failed = True
@@ -237,15 +219,12 @@ class FetchPlan:
     def _has_later_segment(self) -> bool:
         """Whether waiting is futile: a read ends with its segment, and later ones have records."""
         return any(
-            partition is not None
-            and partition.log.segment_end(ask.fetch_offset) < partition.high_watermark
-            for _, _, asked in self._topics
-            for ask, partition in asked
+            partition.log.segment_end(ask.fetch_offset) < partition.high_watermark
+            for ask, partition in self._local
         )
 
     def _read(
         self,
-        broker: BrokerState,
         topic: str,
         ask: FetchPartition,
         partition: Partition | None,
@@ -259,6 +238,7 @@ class FetchPlan:
         The first partition with data returns at least one whole batch, regardless of the limits, so
         that a consumer whose limit is smaller than a batch still makes progress.
         """
+        broker = self._broker
         if topic and not may_topic(broker, self.request, Operation.READ, topic):
             error = ErrorCode.TOPIC_AUTHORIZATION_FAILED
             if self.request.version >= _BY_ID_FROM:

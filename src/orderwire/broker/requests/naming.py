@@ -98,17 +98,9 @@ def _elections(broker: BrokerState, request: Request) -> Iterable[Named]:
     return [Named(one.topic, one.partitions) for one in asked]
 
 
-def _described(broker: BrokerState, request: Request) -> Iterable[Named]:
+def _configured(broker: BrokerState, request: Request) -> Iterable[Named]:
     return [
-        Named(one.resource_name)
-        for one in request.body.resources
-        if one.resource_type == Resource.TOPIC
-    ]
-
-
-def _altered(broker: BrokerState, request: Request) -> Iterable[Named]:
-    return [
-        Named(one.resource_name, anew=True)
+        Named(one.resource_name, anew=request.api.key != ApiKey.DESCRIBE_CONFIGS)
         for one in request.body.resources
         if one.resource_type == Resource.TOPIC
     ]
@@ -156,9 +148,9 @@ _NAMINGS: Mapping[int, _Naming] = {
     ApiKey.OFFSET_FOR_LEADER_EPOCH: _epochs,
     ApiKey.DELETE_RECORDS: _offsets,
     ApiKey.ELECT_LEADERS: _elections,
-    ApiKey.DESCRIBE_CONFIGS: _described,
-    ApiKey.INCREMENTAL_ALTER_CONFIGS: _altered,
-    ApiKey.ALTER_CONFIGS: _altered,
+    ApiKey.DESCRIBE_CONFIGS: _configured,
+    ApiKey.INCREMENTAL_ALTER_CONFIGS: _configured,
+    ApiKey.ALTER_CONFIGS: _configured,
     ApiKey.DESCRIBE_TOPIC_PARTITIONS: _listed,
     ApiKey.CREATE_PARTITIONS: _grown,
     ApiKey.DELETE_TOPICS: _deleted,

@@ -112,7 +112,7 @@ class ProduceWaiting:
         delay_ns = RETRY_DELAY_NS if needs_delay else 0
         return reply(self._request, ProduceResponse(self._responses), delay_ns=delay_ns)
 
-    def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
+    def attempt(self, *, at_deadline: bool) -> Reply | None:
         """At the deadline, respond with a timeout for each pending partition."""
         if not at_deadline:
             return None
@@ -160,7 +160,7 @@ class _ReplicaCall:
         if self.parked:
             self._broker.parked.finish(self, self.done)
 
-    def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
+    def attempt(self, *, at_deadline: bool) -> Reply | None:
         """Return the reply if it is ready, or a timeout at the deadline."""
         if not at_deadline:
             return self.done

@@ -10,6 +10,7 @@ from orderwire.broker.metadata.topic_config import Refusal
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.replies import Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import Part, carried_out
+from orderwire.broker.requests.configs import outcome
 from orderwire.broker.requests.permission import may_cluster
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.error_codes import ErrorCode
@@ -138,9 +139,7 @@ class _Change:
         return ReassignableTopicResponse(
             self._name,
             [
-                ReassignablePartitionResponse(index, refusal.error, refusal.message)
-                if (refusal := self._refused.get(index, failure))
-                else ReassignablePartitionResponse(index, ErrorCode.NONE, None)
+                ReassignablePartitionResponse(index, *outcome(self._refused.get(index, failure)))
                 for index in self._targets
             ],
         )

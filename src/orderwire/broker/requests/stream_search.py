@@ -14,6 +14,7 @@ from orderwire.base.caches import remember
 from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.log.empty import SPAN_MAX, empty_batch
 from orderwire.broker.partitions import Partition
+from orderwire.broker.replica_manager.replicas import Replicas
 from orderwire.broker.replies import Outcome, Reply, Request
 from orderwire.broker.requests.fetch import FetchPlan, failed_partition, fetch
 from orderwire.broker.requests.permission import may_topic
@@ -110,7 +111,7 @@ class StreamSearch(FetchPlan):
         self._idle_until = now + request.body.max_wait_ms * NS_PER_MS
         self._scans: dict[tuple[str, int], _Scan] = {}
 
-    def _redirect(self, broker: BrokerState, now: Instant) -> None:
+    def _redirect(self, replicas: Replicas, now: Instant) -> None:
         """Do not redirect the client: the leader has the claims."""
 
     def step(self, now: Instant) -> Reply | None:
@@ -122,7 +123,7 @@ class StreamSearch(FetchPlan):
         )
         if now < self._deadline and (has_more or now < self._idle_until):
             return None
-        return self.attempt(self._broker, at_deadline=True)
+        return self.attempt(at_deadline=True)
 
     def _advance(
         self, topic: str, ask: FetchPartition, partition: Partition | None, now: Instant
@@ -132,9 +133,7 @@ class StreamSearch(FetchPlan):
         if scan.failure is not None:
             return False
         further = replace(ask, fetch_offset=scan.offset, partition_max_bytes=STEP_BYTES)
-        answer = super()._read(
-            self._broker, topic, further, partition, STEP_BYTES, first=True, at_deadline=True
-        )
+        answer = super()._read(topic, further, partition, STEP_BYTES, first=True, at_deadline=True)
         error = answer.error_code
         records = answer.records
         if not error and partition is not None and not self._claim(partition, now):
@@ -174,7 +173,6 @@ class StreamSearch(FetchPlan):
 
     def _read(
         self,
-        broker: BrokerState,
         topic: str,
         ask: FetchPartition,
         partition: Partition | None,
@@ -188,5 +186,5 @@ class StreamSearch(FetchPlan):
             return failed_partition(ask, ErrorCode.OFFSET_NOT_AVAILABLE)
         if scan.failure is not None:
             return scan.failure
-        answer = super()._read(broker, topic, ask, partition, left=0, first=False, at_deadline=True)
+        answer = super()._read(topic, ask, partition, left=0, first=False, at_deadline=True)
         return answer if answer.error_code else replace(answer, records=scan.result())

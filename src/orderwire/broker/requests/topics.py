@@ -15,6 +15,7 @@ from orderwire.broker.requests.changes import (
     warn_of_single_replica,
     with_replicas,
 )
+from orderwire.broker.requests.configs import outcome
 from orderwire.broker.requests.permission import may_create, may_topic, unseen_topic
 from orderwire.broker.state import BrokerState
 from orderwire.kafka.codec import ZERO_UUID
@@ -167,49 +168,41 @@ def delete_topics(broker: BrokerState, request: Request, now: Instant) -> Reply 
     for ask in asked:
         by_name = ask.name is not None
         topic = broker.topics.get(ask.name) if by_name else broker.topics.by_id(bytes(ask.topic_id))
-        if topic is None:
+        if topic is not None and may_topic(broker, request, Operation.DELETE, topic.name):
+            named.append((topic.name, topic.topic_id))
+            parts.append(of_the_cluster(broker, topic.name) or _delete(broker, topic, now))
+            continue
+        if not by_name:
             error = ErrorCode.UNKNOWN_TOPIC_ID
-            if by_name and not may_topic(broker, request, Operation.DELETE, ask.name or ""):
-                error = ErrorCode.TOPIC_AUTHORIZATION_FAILED
-            elif by_name:
-                error = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-            parts.append(Refusal(error, ""))
-            named.append((ask.name, bytes(ask.topic_id)))
-            continue
-        if not may_topic(broker, request, Operation.DELETE, topic.name):
-            error = ErrorCode.TOPIC_AUTHORIZATION_FAILED
-            if not by_name:
+            if topic is not None:
                 error = unseen_topic(broker, request, topic.name)
-            parts.append(Refusal(error, ""))
-            named.append((ask.name, bytes(ask.topic_id)))
-            continue
-        named.append((topic.name, topic.topic_id))
-        refusal = of_the_cluster(broker, topic.name)
-        if refusal is not None:
-            parts.append(refusal)
-            continue
-        if broker.replicas is not None:
-            parts.append(partial(broker.replicas.cluster.delete, topic))
+        elif topic is None and may_topic(broker, request, Operation.DELETE, ask.name):
+            error = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         else:
-            try:
-                broker.topics.delete(topic)
-            except StorageFull as full:
-                parts.append(Refusal(ErrorCode.KAFKA_STORAGE_ERROR, str(full)))
-                continue
-            broker.close_partitions(topic, now)
-            parts.append(None)
+            error = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        named.append((ask.name, bytes(ask.topic_id)))
+        parts.append(Refusal(error, ""))
 
     def respond(results: list[Refusal | None]) -> DeleteTopicsResponse:
         return DeleteTopicsResponse(
             responses=[
-                DeletableTopicResult(
-                    name, topic_id, ErrorCode.NONE if refusal is None else refusal.error
-                )
+                DeletableTopicResult(name, topic_id, outcome(refusal)[0])
                 for (name, topic_id), refusal in zip(named, results, strict=True)
             ]
         )
 
     return carried_out(broker, request, parts, respond, body.timeout_ms, now)
+
+
+def _delete(broker: BrokerState, topic: KafkaTopic, now: Instant) -> Part:
+    if broker.replicas is not None:
+        return partial(broker.replicas.cluster.delete, topic)
+    try:
+        broker.topics.delete(topic)
+    except StorageFull as full:
+        return Refusal(ErrorCode.KAFKA_STORAGE_ERROR, str(full))
+    broker.close_partitions(topic, now)
+    return None
 
 
 def create_partitions(broker: BrokerState, request: Request, now: Instant) -> Reply | Outcome:
@@ -238,9 +231,7 @@ def create_partitions(broker: BrokerState, request: Request, now: Instant) -> Re
     def respond(results: list[Refusal | None]) -> CreatePartitionsResponse:
         return CreatePartitionsResponse(
             results=[
-                CreatePartitionsTopicResult(name)
-                if refusal is None
-                else CreatePartitionsTopicResult(name, refusal.error, refusal.message)
+                CreatePartitionsTopicResult(name, *outcome(refusal))
                 for name, refusal in zip(names, results, strict=True)
             ]
         )

@@ -12,7 +12,6 @@ from orderwire.broker.metadata.topics import INTERNAL_TOPICS
 from orderwire.broker.replies import RETRY_DELAY_NS, Outcome, Reply, Request, reply
 from orderwire.broker.requests.changes import made_by_itself
 from orderwire.broker.requests.permission import may_group, may_topic, may_transaction
-from orderwire.broker.requests.verification import Suspended
 from orderwire.broker.state import BrokerState
 from orderwire.broker.transactions.model import EPOCH_MAX, ID_CHARACTERS_MAX, TRANSACTIONS_TOPIC
 from orderwire.broker.transactions.shard import TransactionShard
@@ -128,16 +127,14 @@ def _with_new_id(
     """Serve a request again with an unused producer id."""
     if broker.replicas is None:
         return serve(request, now, broker.producer_ids.take())
-    suspended = Suspended(broker, request)
+    broker.parked.expect(request)
 
     def allocated(result: int | Refused, later: Instant) -> None:
-        suspended.resume(
-            lambda: (
-                _refuse(request, failed, ErrorCode.COORDINATOR_NOT_AVAILABLE)
-                if isinstance(result, Refused)
-                else serve(request, later, result)
-            )
-        )
+        if isinstance(result, Refused):
+            handler = partial(_refuse, request, failed, ErrorCode.COORDINATOR_NOT_AVAILABLE)
+            broker.parked.resume(request.token, handler)
+        else:
+            broker.parked.resume(request.token, partial(serve, request, later, result))
 
     done = broker.transactions.calls.expect(allocated, now)
     broker.replicas.cluster.producer_id(
@@ -228,7 +225,8 @@ def end_transaction(
     if error:
         return shard.kept(request, respond(_in_version(error, request)), respond, now)
     shard.persist(now)
-    suspended, calls = Suspended(broker, request), broker.transactions.calls
+    parked, calls = broker.parked, broker.transactions.calls
+    parked.expect(request)
 
     decision = rules.get(key)
     assert decision is not None
@@ -241,11 +239,13 @@ def end_transaction(
             response = respond(ErrorCode.CONCURRENT_TRANSACTIONS)  # the retry gets a new id
         else:
             response = EndTxnResponse(0, ErrorCode.NONE, *decision.producer)
-        suspended.resume(lambda: reply(request, response))
+        parked.resume(request.token, lambda: reply(request, response))
 
     def decided(result: int | Refused, later: Instant) -> None:
         if isinstance(result, Refused):
-            suspended.resume(lambda: _refuse(request, respond, ErrorCode.NOT_COORDINATOR))
+            parked.resume(
+                request.token, lambda: _refuse(request, respond, ErrorCode.NOT_COORDINATOR)
+            )
         else:
             shard.when_complete(key, calls.expect(succeed, later, _MARKER_WAIT_NS))
 

@@ -29,27 +29,6 @@ _NOT_FIRST = Refused(
 )
 
 
-class Suspended:
-    """A parked request whose handler continues in a callback, which has its own timeout."""
-
-    def __init__(self, broker: BrokerState, request: Request) -> None:
-        self.token = request.token
-        self._parked = broker.parked
-        self._parked.hold(self)
-
-    def resume(self, handler: Callable[[], Reply | Outcome]) -> None:
-        """Continue, unless the connection has closed."""
-        if self.token in self._parked and isinstance(outcome := handler(), Reply):
-            self._parked.answer(self.token, outcome)
-
-    def attempt(self, broker: object, *, at_deadline: bool) -> Reply | None:
-        """Keep waiting."""
-        return None
-
-    def leave(self) -> None:
-        """`resume` notices that the request is gone."""
-
-
 def after_verification(
     broker: BrokerState,
     request: Request,
@@ -61,10 +40,10 @@ def after_verification(
     now: Instant,
 ) -> Outcome:
     """Park a request, and let `then` serve it with the result of `TransactionService.verify`."""
-    suspended = Suspended(broker, request)
+    broker.parked.expect(request)
 
     def verified(refused: Refused | None, later: Instant) -> None:
-        suspended.resume(lambda: then(refused, later))
+        broker.parked.resume(request.token, lambda: then(refused, later))
 
     producer = producer_id, producer_epoch
     adds = _adds(request)

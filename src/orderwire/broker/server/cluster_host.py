@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
 
@@ -31,6 +31,7 @@ from orderwire.broker.metadata.cluster import (
     UNREACHABLE,
     BrokerAddress,
     ClusterMember,
+    ClusterRegistry,
     Done,
     Question,
 )
@@ -61,6 +62,7 @@ from orderwire.net.tls import Credentials
 if TYPE_CHECKING:
     from orderwire.broker.server.cluster_history import ClusterHistory
 
+T = TypeVar("T")
 _LOG = logging.getLogger(__name__)
 _FREQUENT_EVENTS = (RoundOpened, Committed, Sealed)
 """Events whose rate grows with the load, and which are therefore logged at DEBUG.
@@ -71,13 +73,8 @@ QUESTIONS_MAX = 10_000
 """Limit on inter-broker requests in flight."""
 
 
-class Driver(Protocol):
+class Driver(ClusterRegistry, Protocol):
     """The broker's interface to ZooKeeper."""
-
-    @property
-    def cluster_id(self) -> str:
-        """The id that all brokers of the cluster share. It is known once the driver is open."""
-        ...
 
     async def start(
         self,
@@ -108,14 +105,6 @@ class Driver(Protocol):
         """End the session, so that other brokers can lead our partitions at once."""
         ...
 
-    def is_sure(self) -> bool:
-        """As `Cluster.is_sure`."""
-        ...
-
-    def brokers(self) -> Sequence[BrokerAddress]:
-        """As `Cluster.brokers`."""
-        ...
-
     def peers(self) -> Mapping[BrokerId, BrokerPeer]:
         """Return the other brokers' internal listeners."""
         ...
@@ -132,28 +121,8 @@ class Driver(Protocol):
         """Report that a broker's process has exited, although its session may not have expired."""
         ...
 
-    def view(self, topic: KafkaTopic, index: int) -> PartitionView | None:
-        """As `Cluster.view`."""
-        ...
-
-    def create(self, topic: KafkaTopic, done: Done) -> None:
-        """As `Cluster.create`."""
-        ...
-
-    def delete(self, topic: KafkaTopic, done: Done) -> None:
-        """As `Cluster.delete`."""
-        ...
-
-    def change(self, topic: KafkaTopic, done: Done) -> None:
-        """As `Cluster.change`."""
-        ...
-
     def learn(self, topics: Sequence[str], done: Callable[[], None]) -> None:
         """As `Cluster.learn`."""
-        ...
-
-    def producer_id(self, done: Callable[[int | Refusal], None]) -> None:
-        """As `Cluster.producer_id`."""
         ...
 
     def carry_out(self, topic: KafkaTopic, index: int, effect: Effect) -> None:
@@ -336,11 +305,7 @@ class ClusterHost:
     def producer_id(self, done: Callable[[int | Refusal], None]) -> None:
         """Allocate a producer id."""
 
-        def given(result: int | Refusal) -> None:
-            done(result)
-            self._settle()
-
-        self.driver.producer_id(given)
+        self.driver.producer_id(self._then(done))
 
     def ask(
         self,
@@ -452,9 +417,9 @@ class ClusterHost:
         if self._history is not None:
             self._history.noted(topic.name, index, event)
 
-    def _then(self, done: Done) -> Done:
-        def then(refusal: Refusal | None) -> None:
-            done(refusal)
+    def _then(self, done: Callable[[T], None]) -> Callable[[T], None]:
+        def then(result: T) -> None:
+            done(result)
             self._settle()
 
         return then

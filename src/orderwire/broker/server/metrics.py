@@ -10,9 +10,9 @@ from pathlib import Path
 from msgspec.structs import asdict
 
 from orderwire.broker.disk_usage import DiskLevel
-from orderwire.broker.health import lagging_replicas, live_brokers, offline_partitions
+from orderwire.broker.health import lagging_replicas, offline_partitions
 from orderwire.broker.log import Refused
-from orderwire.broker.metadata.cluster import Question
+from orderwire.broker.metadata.cluster import Question, live_brokers
 from orderwire.broker.partitions import Partition
 from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.response_errors import RESPONSE_ERRORS
@@ -165,7 +165,7 @@ class BrokerMetrics:
         offline = sum(1 for _ in offline_partitions(broker))
         yield gauge("offline_partitions", "Partitions of the cluster without a leader.", offline)
         if (replicas := broker.replicas) is not None:
-            yield gauge("live_brokers", "Live brokers.", len(live_brokers(replicas)))
+            yield gauge("live_brokers", "Live brokers.", len(live_brokers(replicas.cluster)))
             bad = [({"broker": str(n), "state": s}, 1) for n, s in replicas.disks.bad().items()]
             yield gauge("bad_disk", "Brokers of the cluster with a full or hung disk.", bad)
             sure = replicas.cluster.is_sure()
@@ -198,7 +198,7 @@ class BrokerMetrics:
         """
         broker = self._broker
         replicas = self._broker.replicas
-        live = set() if replicas is None else live_brokers(replicas)
+        live = set() if replicas is None else live_brokers(replicas.cluster)
         assigned = []
         in_sync = []
         under_replicated = under_minimum = 0

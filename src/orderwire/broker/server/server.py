@@ -30,7 +30,6 @@ from orderwire.broker.log import Storage, StorageError, StorageFull, descriptors
 from orderwire.broker.log.checking import CheckedRange
 from orderwire.broker.metadata.topics import KafkaTopic
 from orderwire.broker.node import Broker
-from orderwire.broker.parked import Aside
 from orderwire.broker.replica_manager.disk_health import DiskState
 from orderwire.broker.replica_manager.replicas import OpenReplica, ReplicaOf
 from orderwire.broker.replication.replica import BrokerReplica
@@ -132,7 +131,7 @@ class BrokerServer:
         self._one_by_one = settings.flush is Flush.MESSAGE
         self._worker = ThreadPoolExecutor(1, thread_name_prefix="orderwire-disk")
         self._compressor = ThreadPoolExecutor(2, thread_name_prefix="orderwire-compress")
-        self._login_worker: ThreadPoolExecutor | None = None
+        self._login_worker = ThreadPoolExecutor(1, thread_name_prefix="orderwire-login")
         self._opener: ThreadPoolExecutor | None = None
         self._scrub_worker: ThreadPoolExecutor | None = None
         self._guard = guard
@@ -185,6 +184,7 @@ class BrokerServer:
         )
         self._warn(self._uptime.start(self.broker.retention_clock, self.clock.now()))
         self.broker.compress_aside = partial(self._run_in_worker, worker=self._compressor)
+        self.broker.login_aside = partial(self._run_in_worker, worker=self._login_worker)
         self.broker.loggers = ProcessLoggers()
         self._woke_at = Instant(0)
         self._timer = DeadlineTimer(self.broker.next_deadline, self.clock.now, self._wake)
@@ -642,8 +642,6 @@ class BrokerServer:
             self._commit_soon()
         if self.host is not None:
             self.host.flush()
-        for aside in broker.parked.take_asides():
-            self._verify_password(aside)
         piece = broker.scrub.take()
         if piece is not None:
             self._scrub_piece(piece)
@@ -658,19 +656,6 @@ class BrokerServer:
                 "%s-%d: %s (%s)", topic.name, index, message, self._files.path_of(topic, index)
             )
         self._timer.rearm_soon()
-
-    def _verify_password(self, aside: Aside) -> None:
-        """Derive a key from a password in a separate thread, so that it delays no commit."""
-        if self._login_worker is None:
-            self._login_worker = ThreadPoolExecutor(1, thread_name_prefix="orderwire-login")
-        future = self.loop.run_in_executor(self._login_worker, aside.job)
-
-        def found(done: "asyncio.Future[bool]") -> None:
-            if not done.cancelled():
-                self.broker.parked.aside_done(aside, done.result())
-                self.after_turn()
-
-        future.add_done_callback(found)
 
     def _scrub_piece(self, piece: ScrubPiece) -> None:
         """Scrub part of a log in a separate thread, so that it delays no commit."""
