@@ -18,10 +18,11 @@ from orderwire.messaging.causal.core.jang_delta_codec import (
     join_waits,
     printed_bytes,
 )
+from orderwire.messaging.causal.core.pdu import CausalPdu
 from orderwire.messaging.causal.core.settings import OrderingSettings
-from orderwire.messaging.causal.core.unordered import UnorderedCodec, UnorderedPdu
 from orderwire.messaging.causal.core.wire import (
     FRONT_BYTES,
+    UntaggedCodec,
     decode_head,
     decode_set,
     encode_head,
@@ -290,10 +291,10 @@ def test_large_payloads_are_decoded_from_a_receive_buffer(size: int) -> None:
     settings = OrderingSettings(members=2)
     control = head + encode_varint(4) + encode_varint(2) + encode_varint(incarnation_of(1))
     pdus = (
-        (UnorderedCodec(ME, settings), UnorderedPdu(3, 7, destinations([1]), head, payload)),
+        (UntaggedCodec(ME, settings), CausalPdu(3, 7, destinations([1]), head, payload)),
         (
             FifoCodec(ME, settings),
-            FifoPdu(3, 7, destinations([1]), 4, 5, incarnation_of(1), control, payload),
+            FifoPdu(3, 7, destinations([1]), control, payload, 4, 5, incarnation_of(1)),
         ),
         (
             JangDeltaCodec(ME, settings),

@@ -18,7 +18,6 @@ from orderwire.base import (
 )
 from orderwire.base.wire import encode_varint
 from orderwire.messaging.causal.baselines.tags_codec import (
-    Entries,
     EntriesCodec,
     EntriesPdu,
     MatrixCodec,
@@ -33,6 +32,7 @@ from orderwire.messaging.causal.baselines.tags_codec import (
     waits_for,
 )
 from orderwire.messaging.causal.core.catalog import ALGORITHMS
+from orderwire.messaging.causal.core.jang_delta_codec import Entries
 from orderwire.messaging.causal.core.pdu import Multicast
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import FRONT_BYTES, encode_head

@@ -14,9 +14,8 @@ from orderwire.messaging.causal.baselines.jang_delta_reference import (
     JangDeltaReference,
 )
 from orderwire.messaging.causal.core.algorithm import Algorithm
-from orderwire.messaging.causal.core.causal_node import CausalPdu
 from orderwire.messaging.causal.core.jang_delta_codec import Entries, JangDeltaPdu
-from orderwire.messaging.causal.core.pdu import DiscardReason, Ordering
+from orderwire.messaging.causal.core.pdu import CausalPdu, DiscardReason, Ordering
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire_lab.sim.causal.schedule import Schedule, ScheduledSend
 

@@ -25,7 +25,8 @@ from orderwire.base import (
     read_varint,
 )
 from orderwire.base.wire import encode_varint
-from orderwire.messaging.causal.core.causal_node import CausalNode, CausalPdu, Wait
+from orderwire.messaging.causal.core.causal_node import CausalNode, Wait
+from orderwire.messaging.causal.core.pdu import CausalPdu
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import (
     INTEGER_BYTES,

@@ -10,42 +10,32 @@ a lifetime. Assumes clocks within ε.
 
 from collections.abc import Iterable
 
-from orderwire.base import Destinations, Effects, ProcessId, Send, members_of
+from orderwire.base import ProcessId
+from orderwire.messaging.causal.baselines.shared_tag import SharedTagNode
 from orderwire.messaging.causal.baselines.tags_codec import PairsPdu, encode_pairs
-from orderwire.messaging.causal.core.causal_node import CausalNode, Wait
+from orderwire.messaging.causal.core.causal_node import Wait
 from orderwire.messaging.causal.core.settings import OrderingSettings
-from orderwire.messaging.causal.core.wire import INTEGER_BYTES, encode_head
+from orderwire.messaging.causal.core.wire import INTEGER_BYTES
 
 
-class BaldoniBroadcast(CausalNode[PairsPdu]):
+class BaldoniBroadcast(SharedTagNode[PairsPdu]):
     """Deliver m when its direct predecessors, CB_m, are settled."""
 
     NAME = "baldoni-broadcast"
+    PDU = PairsPdu
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
         self._barrier: dict[int, int] = {}
         """CB: sender → timestamp."""
 
-    def _send_copies(
-        self,
-        effects: Effects,
-        number: int,
-        stamp: int,
-        destinations: Destinations,
-        remote: int,
-        payload: bytes,
-    ) -> int:
+    def _tag(self, stamp: int, remote: int) -> tuple[bytes, tuple[Wait, ...]]:
         """Send CB, then CB := {m}."""
         dead = self._dead_before()
         pairs = tuple([pair for pair in self._barrier.items() if pair[1] >= dead])
-        control = encode_head(stamp, number, destinations) + encode_pairs(stamp, pairs)
-        pdu = PairsPdu(number, stamp, destinations, control, payload, pairs)
-        for process in members_of(Destinations(remote)):
-            effects.append(Send(process, pdu))
         if remote:
             self._barrier = {self._me: stamp}
-        return len(control) * len(effects)
+        return encode_pairs(stamp, pairs), pairs
 
     def _waits(self, pdu: PairsPdu) -> Iterable[Wait]:
         return pdu.pairs

@@ -9,36 +9,26 @@ Cost: no control information but the header.
 
 from collections.abc import Iterable
 
-from orderwire.base import Destinations, Effects, ProcessId, Send, members_of
-from orderwire.messaging.causal.core.causal_node import CausalNode, CausalPdu, Wait
+from orderwire.base import ProcessId
+from orderwire.messaging.causal.baselines.shared_tag import SharedTagNode
+from orderwire.messaging.causal.core.causal_node import Wait
+from orderwire.messaging.causal.core.pdu import CausalPdu
 from orderwire.messaging.causal.core.settings import OrderingSettings
-from orderwire.messaging.causal.core.wire import HeadedCodec, decode_head, encode_head, payload_of
 
 
-class FixedDelay(CausalNode[CausalPdu]):
+class FixedDelay(SharedTagNode[CausalPdu]):
     """Deliver each message at its stamp + Δ.  Raises ValueError without a lifetime."""
 
     NAME = "fixed-delay"
+    PDU = CausalPdu
     HOLDS = True
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
         settings.require_lifetime(self.NAME)
 
-    def _send_copies(
-        self,
-        effects: Effects,
-        number: int,
-        stamp: int,
-        destinations: Destinations,
-        remote: int,
-        payload: bytes,
-    ) -> int:
-        control = encode_head(stamp, number, destinations)
-        pdu = CausalPdu(number, stamp, destinations, control, payload)
-        for process in members_of(Destinations(remote)):
-            effects.append(Send(process, pdu))
-        return len(control) * len(effects)
+    def _tag(self, stamp: int, remote: int) -> tuple[bytes]:
+        return (b"",)
 
     def _waits(self, pdu: CausalPdu) -> Iterable[Wait]:
         return ()
@@ -49,12 +39,3 @@ class FixedDelay(CausalNode[CausalPdu]):
 
     def _merge(self, source: ProcessId, pdu: CausalPdu) -> None:
         pass
-
-
-class FixedDelayCodec(HeadedCodec[CausalPdu]):
-    """The header and nothing else."""
-
-    def _parse(self, front: bytes, data: bytes | memoryview) -> CausalPdu:
-        stamp, number, destinations, at = decode_head(front, self._members)
-        payload = payload_of(front, data, at)
-        return CausalPdu(number, stamp, destinations, front[:at], payload)

@@ -24,7 +24,6 @@ from orderwire.messaging.causal.core.jang_delta_codec import (
 )
 from orderwire.messaging.causal.core.pdu import (
     Delivered,
-    Discarded,
     DiscardReason,
     Lost,
     Multicast,
@@ -182,16 +181,7 @@ class JangDeltaReference:
         self.now = max(self.now, now)
         reason = self.refuse(source, pdu)
         if reason is not None:
-            discarded = Discarded(
-                source,
-                pdu.number,
-                Instant(pdu.stamp * self.settings.tick_ns),
-                self.now,
-                reason,
-                len(pdu.control),
-                len(pdu.payload),
-            )
-            return [Indicate(discarded)]
+            return [Indicate(pdu.discarded(source, self.settings.tick_ns, self.now, reason))]
         self.buffer.append((source, pdu, self.now))
         return self.drain()
 
@@ -255,19 +245,7 @@ class JangDeltaReference:
         self.buffer.remove(held)
         self.delivered_stamps[source] = max(self.delivered_stamps[source], pdu.stamp)
         self.highest = max(self.highest, pdu.stamp)
-        effects.append(
-            Indicate(
-                Delivered(
-                    source,
-                    pdu.number,
-                    Instant(pdu.stamp * self.settings.tick_ns),
-                    arrived,
-                    pdu.payload,
-                    pdu.destinations,
-                    len(pdu.control),
-                )
-            )
-        )
+        effects.append(Indicate(pdu.delivered(source, self.settings.tick_ns, arrived)))
         self.merge(source, pdu)
 
     def merge(self, source: ProcessId, pdu: JangDeltaPdu) -> None:

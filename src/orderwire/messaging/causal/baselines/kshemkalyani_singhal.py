@@ -18,14 +18,13 @@ from typing import TypeAlias
 
 from orderwire.base import Destinations, Effects, ProcessId, Send, members_of
 from orderwire.messaging.causal.baselines.tags_codec import (
-    Entries,
     EntriesPdu,
     encode_entries,
-    encode_group,
     join_parts,
     waits_for,
 )
 from orderwire.messaging.causal.core.causal_node import CausalNode, Wait
+from orderwire.messaging.causal.core.jang_delta_codec import Entries, encode_groups
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import INTEGER_BYTES, encode_head
 
@@ -51,7 +50,7 @@ class KshemkalyaniSinghal(CausalNode[EntriesPdu]):
         """Send each destination d the log with S \\ D, and d where it was in S."""
         before = self._forget(self._dead_before())
         common = {sender: _without(group, remote) for sender, group in before.items()}
-        parts = [encode_group(sender, stamp, group) for sender, group in common.items()]
+        parts = [encode_groups(stamp, {sender: group}) for sender, group in common.items()]
         named = [
             (index, sender, group, hit)
             for index, (sender, group) in enumerate(before.items())
@@ -69,7 +68,7 @@ class KshemkalyaniSinghal(CausalNode[EntriesPdu]):
                 own_parts = parts.copy()
                 for index, sender, group, _ in own:
                     entries[sender] = _without(group, others)
-                    own_parts[index] = encode_group(sender, stamp, entries[sender])
+                    own_parts[index] = encode_groups(stamp, {sender: entries[sender]})
                 control = head + join_parts(own_parts)
                 pdu = EntriesPdu(number, stamp, destinations, control, payload, entries)
                 if not own:

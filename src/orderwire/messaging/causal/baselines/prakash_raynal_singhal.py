@@ -10,22 +10,25 @@ Cost: at most n² pairs per message, the same for all its copies. Assumes clocks
 
 from collections.abc import Iterable
 
-from orderwire.base import Destinations, Effects, ProcessId, Send, members_of
+from orderwire.base import Destinations, ProcessId, members_of
+from orderwire.messaging.causal.baselines.shared_tag import SharedTagNode
 from orderwire.messaging.causal.baselines.tags_codec import (
     EntriesPdu,
     encode_entries,
     turned_round,
     waits_for,
 )
-from orderwire.messaging.causal.core.causal_node import CausalNode, Wait
+from orderwire.messaging.causal.core.causal_node import Wait
+from orderwire.messaging.causal.core.jang_delta_codec import Entries
 from orderwire.messaging.causal.core.settings import OrderingSettings
-from orderwire.messaging.causal.core.wire import INTEGER_BYTES, encode_head
+from orderwire.messaging.causal.core.wire import INTEGER_BYTES
 
 
-class PrakashRaynalSinghal(CausalNode[EntriesPdu]):
+class PrakashRaynalSinghal(SharedTagNode[EntriesPdu]):
     """Deliver m at i when CB_m[i], its direct predecessors among those sent to i, is settled."""
 
     NAME = "prakash-raynal-singhal"
+    PDU = EntriesPdu
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
@@ -34,24 +37,13 @@ class PrakashRaynalSinghal(CausalNode[EntriesPdu]):
         self._known: dict[int, dict[int, int]] = {}
         """K."""
 
-    def _send_copies(
-        self,
-        effects: Effects,
-        number: int,
-        stamp: int,
-        destinations: Destinations,
-        remote: int,
-        payload: bytes,
-    ) -> int:
+    def _tag(self, stamp: int, remote: int) -> tuple[bytes, dict[int, Entries]]:
         """Send CB as it is; m covers all that was to be delivered before it at its destinations."""
         self._forget(self._dead_before())
         entries = turned_round({k: barrier.items() for k, barrier in self._barriers.items()})
-        control = encode_head(stamp, number, destinations) + encode_entries(stamp, entries)
-        pdu = EntriesPdu(number, stamp, destinations, control, payload, entries)
-        for process in members_of(Destinations(remote)):
-            effects.append(Send(process, pdu))
+        for process in members_of(remote):
             self._barriers[process] = {self._me: stamp}
-        return len(control) * len(effects)
+        return encode_entries(stamp, entries), entries
 
     def _forget(self, dead: int) -> None:
         """Forget the pairs stamped before `dead`."""

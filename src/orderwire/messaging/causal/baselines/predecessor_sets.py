@@ -10,13 +10,13 @@ from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import TypeAlias
 
-from orderwire.base import Destinations, ProcessId, RemoteProtocolError, members_of
+from orderwire.base import ProcessId, RemoteProtocolError
 from orderwire.messaging.causal.baselines.tags_codec import (
     encode_entries,
-    read_entries,
+    parse_entries,
     turned_round,
 )
-from orderwire.messaging.causal.core.causal_node import CausalPdu
+from orderwire.messaging.causal.core.pdu import CausalPdu
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import INTEGER_BYTES, HeadedCodec, decode_head, payload_of
 
@@ -109,7 +109,7 @@ def decode_sets(
     data: bytes, at: int, stamp: int, members: int, set_max: int
 ) -> tuple[dict[int, Sendings], int]:
     """Return the sets at this offset and the offset after them. Raises RemoteProtocolError."""
-    entries, at = read_entries(data, at, stamp, members)
+    entries, at = parse_entries(data, at, stamp, members)
     messages = [(sent, k, mask) for k, group in entries.items() for sent, mask in group]
     messages.sort(reverse=True)
     sets: dict[int, list[Sending]] = {}
@@ -147,10 +147,3 @@ class PredecessorSetsCodec(HeadedCodec[PredecessorSetsPdu]):
         sets, at = decode_sets(front, at, stamp, self._members, self._set_max)
         payload = payload_of(front, data, at)
         return PredecessorSetsPdu(number, stamp, destinations, front[:at], payload, sets)
-
-
-def others_of(mask: int, *without: int) -> Iterable[int]:
-    """Yield the members of a bit mask without these, ascending."""
-    for process in without:
-        mask &= ~(1 << process)
-    return members_of(Destinations(mask))

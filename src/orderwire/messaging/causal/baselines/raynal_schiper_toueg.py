@@ -10,18 +10,20 @@ published algorithm would deadlock on it. Assumes clocks within ε.
 
 from collections.abc import Iterable
 
-from orderwire.base import Destinations, Effects, ProcessId, Send, members_of
+from orderwire.base import Destinations, ProcessId, members_of
 from orderwire.base.wire import encode_varint
+from orderwire.messaging.causal.baselines.shared_tag import SharedTagNode
 from orderwire.messaging.causal.baselines.tags_codec import MatrixPdu, Row, encode_cells, join_parts
-from orderwire.messaging.causal.core.causal_node import CausalNode, Wait
+from orderwire.messaging.causal.core.causal_node import Wait
 from orderwire.messaging.causal.core.settings import OrderingSettings
-from orderwire.messaging.causal.core.wire import INTEGER_BYTES, encode_head
+from orderwire.messaging.causal.core.wire import INTEGER_BYTES
 
 
-class RaynalSchiperToueg(CausalNode[MatrixPdu]):
+class RaynalSchiperToueg(SharedTagNode[MatrixPdu]):
     """Deliver m at i when all that was sent to i before m, SENT_m[·][i], is settled."""
 
     NAME = "raynal-schiper-toueg"
+    PDU = MatrixPdu
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
@@ -30,23 +32,12 @@ class RaynalSchiperToueg(CausalNode[MatrixPdu]):
         self._encoded: dict[int, tuple[Row, int, int, bytes]] = {}
         """Per sender: the row, its oldest and newest timestamps, and its encoded cells."""
 
-    def _send_copies(
-        self,
-        effects: Effects,
-        number: int,
-        stamp: int,
-        destinations: Destinations,
-        remote: int,
-        payload: bytes,
-    ) -> int:
+    def _tag(self, stamp: int, remote: int) -> tuple[bytes, dict[int, Row]]:
         """Send SENT as it is, then SENT[me][d] := stamp."""
         parts = self._encode_rows(stamp, self._dead_before())
-        control = encode_head(stamp, number, destinations) + join_parts(parts)
-        pdu = MatrixPdu(number, stamp, destinations, control, payload, self._sent.copy())
-        for process in members_of(Destinations(remote)):
-            effects.append(Send(process, pdu))
+        rows = self._sent.copy()
         self._record(self._me, stamp, remote)
-        return len(control) * len(effects)
+        return join_parts(parts), rows
 
     def _encode_rows(self, stamp: int, dead: int) -> list[bytes]:
         """Forget the cells stamped before `dead`; return the rows on the wire."""

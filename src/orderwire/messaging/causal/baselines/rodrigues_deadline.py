@@ -34,7 +34,6 @@ from orderwire.base import (
     LocalProtocolError,
     ProcessId,
     RemoteProtocolError,
-    Send,
     members_of,
     probe,
     read_varint,
@@ -50,14 +49,14 @@ from orderwire.messaging.causal.baselines.predecessor_sets import (
     encode_sets,
     unite,
 )
-from orderwire.messaging.causal.core.causal_node import READY, CausalNode, HeldBack, Wait
+from orderwire.messaging.causal.baselines.shared_tag import SharedTagNode
+from orderwire.messaging.causal.core.causal_node import READY, HeldBack, Wait
 from orderwire.messaging.causal.core.pdu import Delivered, DiscardReason, Multicast, OrderingCommand
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import (
     INTEGER_BYTES,
     HeadedCodec,
     decode_head,
-    encode_head,
     payload_of,
 )
 
@@ -83,13 +82,14 @@ def printed_bytes(pdu: RodriguesDeadlinePdu, settings: OrderingSettings) -> int:
     return INTEGER_BYTES * (1 + settings.members + 3 * named)
 
 
-class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
+class RodriguesDeadline(SharedTagNode[RodriguesDeadlinePdu]):
     """Deliver in causal order, each message by its own deadline.
 
     Raises ValueError without a lifetime, which is that of messages without one of their own.
     """
 
     NAME = "rodrigues-deadline"
+    PDU = RodriguesDeadlinePdu
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
@@ -145,15 +145,7 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
             )
         self._own_lifetime = ticks
 
-    def _send_copies(
-        self,
-        effects: Effects,
-        number: int,
-        stamp: int,
-        destinations: Destinations,
-        remote: int,
-        payload: bytes,
-    ) -> int:
+    def _tag(self, stamp: int, remote: int) -> tuple[bytes, Sets, int, dict[Sending, int]]:
         """Piggyback CB, then record m."""
         sets = self._sets.snapshot()
         shortfalls = {}
@@ -161,19 +153,13 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
             named = set[Sending]().union(*sets.values())
             shortfalls = {sent: less for sent, less in self._shortfalls.items() if sent in named}
         shortfall = self._lifetime - self._own_lifetime
-        control = (
-            encode_head(stamp, number, destinations)
-            + encode_varint(shortfall)
+        tag = (
+            encode_varint(shortfall)
             + encode_sets(stamp, sets)
             + _encode_shortfalls(stamp, shortfalls)
         )
-        pdu = RodriguesDeadlinePdu(
-            number, stamp, destinations, control, payload, sets, self._own_lifetime, shortfalls
-        )
-        for process in members_of(Destinations(remote)):
-            effects.append(Send(process, pdu))
         self._record((stamp, int(self._me)), shortfall, remote)
-        return len(control) * len(effects)
+        return tag, sets, self._own_lifetime, shortfalls
 
     def _record(self, sending: Sending, shortfall: int, remote: int) -> None:
         """Remember that a message may be undelivered at these processes."""
@@ -196,13 +182,9 @@ class RodriguesDeadline(CausalNode[RodriguesDeadlinePdu]):
     def receive(self, source: ProcessId, pdu: RodriguesDeadlinePdu, now: Instant) -> Effects:
         """Deliver the message and those it releases, or let it wait, or discard it."""
         self._now = now = max(now, self._now)
-        if not 0 <= source < self._members or source == self._me:
-            raise RemoteProtocolError(f"message from process {source}, which is not a peer")
-        if not pdu.destinations & self._me_bit:
-            raise RemoteProtocolError(
-                f"message destinations {pdu.destinations:#x} do not include this process "
-                f"({self._me})"
-            )
+        is_peer = 0 <= source < self._members and source != self._me
+        if not is_peer or not pdu.destinations & self._me_bit:
+            raise pdu.refusal(source, self._me)
         tick = -(-now // self._tick_ns)
         reason = self._refusal(source, pdu, tick)
         if reason is not None:

@@ -18,6 +18,7 @@ Entries also carry sets of (sender, stamp) pairs per destination, transposed: a 
 several destinations is written once. What has expired is left out of all three.
 """
 
+import sys
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
@@ -29,7 +30,9 @@ from orderwire.base import (
     read_varint,
 )
 from orderwire.base.wire import encode_varint
-from orderwire.messaging.causal.core.causal_node import CausalPdu, Wait
+from orderwire.messaging.causal.core.causal_node import Wait
+from orderwire.messaging.causal.core.jang_delta_codec import Entries, encode_groups, read_entries
+from orderwire.messaging.causal.core.pdu import CausalPdu
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import (
     HeadedCodec,
@@ -37,12 +40,9 @@ from orderwire.messaging.causal.core.wire import (
     decode_set,
     encode_set,
     payload_of,
+    read_waits,
 )
 
-Entry: TypeAlias = tuple[int, int]
-"""(stamp, destinations) of a message."""
-Entries: TypeAlias = tuple[Entry, ...]
-"""Entries of one sender, newest first."""
 Row: TypeAlias = Mapping[int, int]
 """The unexpired cells of a matrix row: column → timestamp."""
 ParsedRows: TypeAlias = dict[int, tuple[int, bytes, Row]]
@@ -69,23 +69,9 @@ class MatrixPdu(CausalPdu, frozen=True, gc=False):
     """Sender → its row; rows without a live cell are left out."""
 
 
-def encode_group(sender: int, stamp: int, group: Entries) -> bytes:
-    """Return the entries of one sender on the wire, for a message with this timestamp."""
-    if len(group) == 1:
-        ((entry_stamp, mask),) = group
-        return encode_varint(sender << 1) + encode_varint(stamp - entry_stamp) + encode_set(mask)
-    parts = [encode_varint(sender << 1 | 1), encode_varint(len(group))]
-    newer = stamp
-    for entry_stamp, mask in group:
-        parts.append(encode_varint(newer - entry_stamp))
-        parts.append(encode_set(mask))
-        newer = entry_stamp
-    return b"".join(parts)
-
-
 def encode_entries(stamp: int, entries: Mapping[int, Entries]) -> bytes:
     """Return entries on the wire, for a message with this timestamp."""
-    return join_parts([encode_group(sender, stamp, group) for sender, group in entries.items()])
+    return encode_varint(len(entries)) + encode_groups(stamp, entries)
 
 
 def encode_pairs(stamp: int, pairs: Iterable[Wait]) -> bytes:
@@ -136,86 +122,12 @@ def waits_for(entries: Mapping[int, Entries], bit: int) -> list[Wait]:
     return waits
 
 
-def _read_sender(data: bytes, at: int, shift: int, allowed: int) -> tuple[int, int]:
-    """Return a varint that has a sender id above `shift` bits, and the offset after it."""
-    head, at = read_varint(data, at)
-    sender = head >> shift
-    if sender >= allowed.bit_length() or not allowed >> sender & 1:
-        raise RemoteProtocolError(
-            f"control information of sender {sender}, repeated or outside the group"
-        )
-    return head, at
-
-
-def _read_age(data: bytes, at: int, newer: int) -> tuple[int, int]:
-    """Read an age; return the timestamp that much older than `newer`, and the next offset."""
-    age = data[at] if at < len(data) else 0x80
-    if age < 0x80:
-        at += 1
-    else:
-        age, at = read_varint(data, at)
-    if not 0 < age <= newer:
-        raise RemoteProtocolError(f"control information {age} ticks older than {newer}")
-    return newer - age, at
-
-
-def read_entries(
+def parse_entries(
     data: bytes, at: int, stamp: int, members: int
 ) -> tuple[Mapping[int, Entries], int]:
-    """Parse entries. Raises RemoteProtocolError; returns them and the offset after them."""
+    """Parse entries. Only the length of the data limits how many a sender has."""
     count, at = read_varint(data, at)
-    entries: dict[int, Entries] = {}
-    allowed = (1 << members) - 1
-    end = len(data)
-    for _ in range(count):
-        head, at = _read_sender(data, at, 1, allowed)
-        sender = head >> 1
-        allowed &= ~(1 << sender)
-        size = 1
-        if head & 1:
-            size, at = read_varint(data, at)
-            if size < 2:
-                raise RemoteProtocolError(
-                    f"multi-entry encoding has {size} entries of sender {sender}, expected at "
-                    "least 2"
-                )
-        group: list[Entry] = []
-        newer = stamp
-        for _ in range(size):
-            # Ages of one and two bytes are written out for speed: most are.
-            age = data[at] if at + 1 < end else 0x80
-            at += 1
-            if age > 0x7F:
-                if at < end and data[at] < 0x80:
-                    age = age & 0x7F | data[at] << 7
-                    at += 1
-                else:
-                    age, at = read_varint(data, at - 1)
-            if not 0 < age <= newer:
-                raise RemoteProtocolError(f"control information {age} ticks older than {newer}")
-            newer -= age
-            mask = data[at] if at < end else 1
-            if mask & 0x81 or mask >> 1 >> members:
-                mask, at = decode_set(data, at, members)
-            else:  # A mask of one byte.
-                mask >>= 1
-                at += 1
-            group.append((newer, mask))
-        entries[sender] = tuple(group)
-    return entries, at
-
-
-def read_pairs(data: bytes, at: int, stamp: int, members: int) -> tuple[tuple[Wait, ...], int]:
-    """Parse pairs. Raises RemoteProtocolError; returns them and the offset after them."""
-    count, at = read_varint(data, at)
-    pairs: list[Wait] = []
-    allowed = (1 << members) - 1
-    for _ in range(count):
-        sender, at = _read_sender(data, at, 0, allowed)
-        allowed &= ~(1 << sender)
-        wait, at = _read_age(data, at, stamp)
-        pairs.append((sender, wait))
-    return tuple(pairs), at
+    return read_entries(data, at, stamp, count, members, sys.maxsize)
 
 
 def read_rows(
@@ -227,11 +139,10 @@ def read_rows(
     """
     count, at = read_varint(data, at)
     rows: dict[int, Row] = {}
-    allowed = (1 << members) - 1
     for _ in range(count):
-        sender, at = _read_sender(data, at, 0, allowed)
-        allowed &= ~(1 << sender)
-        newest, at = _read_age(data, at, stamp)
+        ((sender, newest),), at = read_waits(data, at, stamp, 1, members)
+        if sender in rows:
+            raise RemoteProtocolError(f"a row of sender {sender}, repeated")
         known = parsed.get(sender)
         if known is not None and known[0] == newest and data.startswith(known[1], at):
             at += len(known[1])
@@ -251,23 +162,20 @@ def _read_cells(
     data: bytes, at: int, newest: int, columns: Destinations
 ) -> tuple[dict[int, int], int]:
     row: dict[int, int] = {}
-    try:
-        # Varints of up to two bytes are written out for speed: a matrix has many.
-        for column in members_of(columns):
-            older = data[at]
-            at += 1
-            if older > 0x7F:
-                byte = data[at]
-                if byte < 0x80:
-                    older = older & 0x7F | byte << 7
-                    at += 1
-                else:
-                    older, at = read_varint(data, at - 1)
-            if older > newest:
-                raise RemoteProtocolError(f"a cell {older} ticks older than {newest}")
-            row[column] = newest - older
-    except IndexError:
-        raise RemoteProtocolError(f"a row runs past the end ({len(data)} bytes)") from None
+    # Varints of up to two bytes are written out for speed: a matrix has many.
+    for column in members_of(columns):
+        older = data[at]
+        at += 1
+        if older > 0x7F:
+            byte = data[at]
+            if byte < 0x80:
+                older = older & 0x7F | byte << 7
+                at += 1
+            else:
+                older, at = read_varint(data, at - 1)
+        if older > newest:
+            raise RemoteProtocolError(f"a cell {older} ticks older than {newest}")
+        row[column] = newest - older
     return row, at
 
 
@@ -276,7 +184,7 @@ class EntriesCodec(HeadedCodec[EntriesPdu]):
 
     def _parse(self, front: bytes, data: bytes | memoryview) -> EntriesPdu:
         stamp, number, destinations, at = decode_head(front, self._members)
-        entries, at = read_entries(front, at, stamp, self._members)
+        entries, at = parse_entries(front, at, stamp, self._members)
         return EntriesPdu(
             number, stamp, destinations, front[:at], payload_of(front, data, at), entries
         )
@@ -287,7 +195,8 @@ class PairsCodec(HeadedCodec[PairsPdu]):
 
     def _parse(self, front: bytes, data: bytes | memoryview) -> PairsPdu:
         stamp, number, destinations, at = decode_head(front, self._members)
-        pairs, at = read_pairs(front, at, stamp, self._members)
+        count, at = read_varint(front, at)
+        pairs, at = read_waits(front, at, stamp, count, self._members)
         return PairsPdu(number, stamp, destinations, front[:at], payload_of(front, data, at), pairs)
 
 

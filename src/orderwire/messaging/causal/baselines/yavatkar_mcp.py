@@ -11,29 +11,30 @@ one, only in sets beyond `SET_MESSAGES_MAX`.
 
 from collections.abc import Iterable
 
-from orderwire.base import Destinations, Effects, ProcessId, Send, members_of
+from orderwire.base import ProcessId, members_of
 from orderwire.messaging.causal.baselines.predecessor_sets import (
     PredecessorSets,
     PredecessorSetsCodec,
     PredecessorSetsPdu,
     Sendings,
+    Sets,
     encode_sets,
     newest_per_sender,
-    others_of,
     unite,
 )
-from orderwire.messaging.causal.core.causal_node import CausalNode, Wait
+from orderwire.messaging.causal.baselines.shared_tag import SharedTagNode
+from orderwire.messaging.causal.core.causal_node import Wait
 from orderwire.messaging.causal.core.settings import OrderingSettings
-from orderwire.messaging.causal.core.wire import encode_head
 
 SET_MESSAGES_MAX = 4_096
 """Messages to one destination that a set names before only the newest of each sender are kept."""
 
 
-class YavatkarMcp(CausalNode[PredecessorSetsPdu]):
+class YavatkarMcp(SharedTagNode[PredecessorSetsPdu]):
     """Deliver in Δ-causal order with full tags."""
 
     NAME = "yavatkar-mcp"
+    PDU = PredecessorSetsPdu
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
@@ -41,25 +42,14 @@ class YavatkarMcp(CausalNode[PredecessorSetsPdu]):
         self._sets = PredecessorSets()
         """CB, without the messages to this member, which are delivered or have expired."""
 
-    def _send_copies(
-        self,
-        effects: Effects,
-        number: int,
-        stamp: int,
-        destinations: Destinations,
-        remote: int,
-        payload: bytes,
-    ) -> int:
+    def _tag(self, stamp: int, remote: int) -> tuple[bytes, Sets]:
         """Piggyback CB, then record m."""
         self._sets.forget(self._dead_before())
         sets = self._sets.snapshot()
-        control = encode_head(stamp, number, destinations) + encode_sets(stamp, sets)
-        pdu = PredecessorSetsPdu(number, stamp, destinations, control, payload, sets)
         m = (stamp, int(self._me))
-        for process in members_of(Destinations(remote)):
-            effects.append(Send(process, pdu))
+        for process in members_of(remote):
             self._keep(process, (m, *sets.get(process, ())))
-        return len(control) * len(effects)
+        return encode_sets(stamp, sets), sets
 
     def _waits(self, pdu: PredecessorSetsPdu) -> Iterable[Wait]:
         return [(sender, stamp) for stamp, sender in pdu.sets.get(self._me, ())]
@@ -71,7 +61,7 @@ class YavatkarMcp(CausalNode[PredecessorSetsPdu]):
             if process != self._me:
                 self._keep(process, unite(own.of(process), sendings))
         m = ((pdu.stamp, int(source)),)
-        for process in others_of(pdu.destinations, source, self._me):
+        for process in members_of(pdu.destinations & ~self._me_bit & ~(1 << source)):
             self._keep(process, unite(m, own.of(process)))
         own.forget(self._dead_before())
 

@@ -21,28 +21,30 @@ from which anything else is taken would look complete.
 
 from collections.abc import Iterable
 
-from orderwire.base import Destinations, Effects, ProcessId, Send, members_of
+from orderwire.base import Destinations, ProcessId, members_of
 from orderwire.messaging.causal.baselines.predecessor_sets import (
     PredecessorSets,
     PredecessorSetsCodec,
     PredecessorSetsPdu,
     Sendings,
+    Sets,
     encode_sets,
     newest_per_sender,
     unite,
 )
-from orderwire.messaging.causal.core.causal_node import CausalNode, Wait
+from orderwire.messaging.causal.baselines.shared_tag import SharedTagNode
+from orderwire.messaging.causal.core.causal_node import Wait
 from orderwire.messaging.causal.core.settings import OrderingSettings
-from orderwire.messaging.causal.core.wire import encode_head
 
 
-class YoshimotoMaxCb(CausalNode[PredecessorSetsPdu]):
+class YoshimotoMaxCb(SharedTagNode[PredecessorSetsPdu]):
     """Deliver in Δ-causal order with bounded tags, as published.  [S001:sec.3.2]
 
     Raises ValueError without a lifetime.
     """
 
     NAME = "yoshimoto-maxcb"
+    PDU = PredecessorSetsPdu
     HOLDS = True
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
@@ -52,24 +54,13 @@ class YoshimotoMaxCb(CausalNode[PredecessorSetsPdu]):
         self._sets = PredecessorSets()
         """CB."""
 
-    def _send_copies(
-        self,
-        effects: Effects,
-        number: int,
-        stamp: int,
-        destinations: Destinations,
-        remote: int,
-        payload: bytes,
-    ) -> int:
+    def _tag(self, stamp: int, remote: int) -> tuple[bytes, Sets]:
         """[S001:sec.3.2] Piggyback CB, then record m."""
         self._sets.forget(self._dead_before())
         sets = self._sets.snapshot()
-        control = encode_head(stamp, number, destinations) + encode_sets(stamp, sets)
-        pdu = PredecessorSetsPdu(number, stamp, destinations, control, payload, sets)
-        for process in members_of(Destinations(remote)):
-            effects.append(Send(process, pdu))
+        for process in members_of(remote):
             self._sets.replace(process, self._with_own(sets.get(process, ()), stamp))
-        return len(control) * len(effects)
+        return encode_sets(stamp, sets), sets
 
     def _waits(self, pdu: PredecessorSetsPdu) -> Iterable[Wait]:
         return [(sender, stamp) for stamp, sender in pdu.sets.get(self._me, ())]

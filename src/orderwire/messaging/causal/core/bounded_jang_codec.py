@@ -30,7 +30,8 @@ from typing import TypeAlias
 
 from orderwire.base import Destinations, ProcessId, RemoteProtocolError, members_of, read_varint
 from orderwire.base.wire import encode_varint
-from orderwire.messaging.causal.core.causal_node import CausalPdu, Wait
+from orderwire.messaging.causal.core.causal_node import Wait
+from orderwire.messaging.causal.core.pdu import CausalPdu
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import (
     INTEGER_BYTES,
@@ -40,6 +41,7 @@ from orderwire.messaging.causal.core.wire import (
     encode_head,
     encode_set,
     payload_of,
+    read_waits,
 )
 
 GRID_PARTS_MAX = 126
@@ -221,31 +223,26 @@ class BoundedJangCodec(HeadedCodec[BoundedJangPdu]):
         floor = NO_FLOOR
         floors: tuple[Floor, ...] = ()
         others: tuple[Wait, ...] = ()
-        try:
-            count = front[at]
-            is_notice = bool(count & 1)
-            listed, at = self._parse_listed(front, at, stamp)
-            count = front[at]
+        count = front[at]
+        is_notice = bool(count & 1)
+        listed, at = self._parse_listed(front, at, stamp)
+        count = front[at]
+        at += 1
+        if count > 0x7F:
+            count, at = read_varint(front, at - 1)
+        flags = 0
+        if count & 1:
+            flags = front[at]
             at += 1
-            if count > 0x7F:
-                count, at = read_varint(front, at - 1)
-            flags = 0
-            if count & 1:
-                flags = front[at]
-                at += 1
-                if flags & 3:
-                    marks, at = _parse_marks(front, at, len(listed), flags & 3)
-            if count > 1:
-                others, at = self._parse_others(front, at, stamp, count >> 1)
-            if flags & _OWN_FLOOR:
-                floor = self._grid.floor(stamp, front[at])
-                at += 1
-            if flags & _FLOORS_ALL:
-                floors, at = self._parse_floors(front, at, stamp, flags, destinations)
-        except IndexError:
-            raise RemoteProtocolError(
-                f"control information runs past the end ({len(front)} bytes)"
-            ) from None
+            if flags & 3:
+                marks, at = _parse_marks(front, at, len(listed), flags & 3)
+        if count > 1:
+            others, at = read_waits(front, at, stamp, count >> 1, self._members)
+        if flags & _OWN_FLOOR:
+            floor = self._grid.floor(stamp, front[at])
+            at += 1
+        if flags & _FLOORS_ALL:
+            floors, at = self._parse_floors(front, at, stamp, flags, destinations)
         if is_notice and at != len(data):
             raise RemoteProtocolError(f"notice has {len(data) - at} trailing bytes")
         payload = payload_of(front, data, at)
@@ -319,38 +316,6 @@ class BoundedJangCodec(HeadedCodec[BoundedJangPdu]):
                 mask >>= 1
             append((newer, sender, mask))
         return tuple(listed), at
-
-    def _parse_others(
-        self, data: bytes, at: int, stamp: int, count: int
-    ) -> tuple[tuple[Wait, ...], int]:
-        members = self._members
-        others: list[Wait] = []
-        allowed = self._everyone
-        for _ in range(count):
-            sender = data[at]
-            at += 1
-            if sender > 0x7F:
-                sender, at = read_varint(data, at - 1)
-            age = data[at]
-            at += 1
-            if age > 0x7F:
-                byte = data[at]
-                if byte < 0x80:
-                    age = age & 0x7F | byte << 7
-                    at += 1
-                elif data[at + 1] < 0x80:
-                    age = age & 0x7F | (byte & 0x7F) << 7 | data[at + 1] << 14
-                    at += 2
-                else:
-                    age, at = read_varint(data, at - 1)
-            if sender >= members or not allowed >> sender & 1 or not 0 < age <= stamp:
-                raise RemoteProtocolError(
-                    f"dependency on sender {sender}, {age} ticks older than {stamp}, "
-                    f"repeated or outside 0 … {members - 1}"
-                )
-            allowed ^= 1 << sender
-            others.append((sender, stamp - age))
-        return tuple(others), at
 
     def _parse_floors(
         self, data: bytes, at: int, stamp: int, flags: int, destinations: Destinations

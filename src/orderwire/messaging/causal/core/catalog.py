@@ -18,7 +18,8 @@ from orderwire.messaging.causal.core.fifo import FifoCodec, FifoCore
 from orderwire.messaging.causal.core.jang_delta import JangDelta
 from orderwire.messaging.causal.core.jang_delta_codec import JangDeltaCodec
 from orderwire.messaging.causal.core.jang_delta_codec import printed_bytes as jang_printed_bytes
-from orderwire.messaging.causal.core.unordered import UnorderedCodec, UnorderedCore
+from orderwire.messaging.causal.core.unordered import UnorderedCore
+from orderwire.messaging.causal.core.wire import UntaggedCodec
 
 _BUILT_IN: Mapping[str, Algorithm] = {
     entry.name: entry
@@ -27,7 +28,7 @@ _BUILT_IN: Mapping[str, Algorithm] = {
             name="unordered",
             summary="Deliver on arrival, in any order: the baseline.",
             create=UnorderedCore,
-            codec=UnorderedCodec,
+            codec=UntaggedCodec,
             bursts=True,
         ),
         Algorithm(

@@ -18,8 +18,6 @@ import heapq
 from collections.abc import Iterable
 from typing import ClassVar, Generic, TypeAlias, TypeVar
 
-import msgspec
-
 from orderwire.base import (
     Destinations,
     Effects,
@@ -27,13 +25,12 @@ from orderwire.base import (
     Instant,
     LocalProtocolError,
     ProcessId,
-    RemoteProtocolError,
     probe,
 )
 from orderwire.messaging.causal.core.pdu import (
     Burst,
+    CausalPdu,
     Delivered,
-    Discarded,
     DiscardReason,
     Lost,
     Multicast,
@@ -51,19 +48,6 @@ FOR_EVER_TICKS = 1 << 62
 FOR_EVER_NS = 1 << 100
 READY = -1
 """`HeldBack.due` of a message that is in the ready queue."""
-
-
-class CausalPdu(msgspec.Struct, frozen=True, gc=False):
-    """One copy of a message; an algorithm's PDU adds its control information."""
-
-    number: int
-    stamp: int
-    """τ_m, in ticks."""
-    destinations: Destinations
-    """m.D, the sender itself included when it is one."""
-    control: bytes
-    """Everything before the payload, as on the wire."""
-    payload: bytes
 
 
 PduT = TypeVar("PduT", bound=CausalPdu)
@@ -230,13 +214,9 @@ class CausalNode(Generic[PduT]):
             self._now = now
         else:
             now = self._now
-        if not 0 <= source < self._members or source == self._me:
-            raise RemoteProtocolError(f"message from process {source}, which is not a peer")
-        if not pdu.destinations & self._me_bit:
-            raise RemoteProtocolError(
-                f"message destinations {pdu.destinations:#x} do not include this process "
-                f"({self._me})"
-            )
+        is_peer = 0 <= source < self._members and source != self._me
+        if not is_peer or not pdu.destinations & self._me_bit:
+            raise pdu.refusal(source, self._me)
         tick = -(-now // self._tick_ns)
         stamp = pdu.stamp
         lifetime = self._lifetime
@@ -398,16 +378,4 @@ class CausalNode(Generic[PduT]):
 
     def _discard(self, source: ProcessId, pdu: PduT, reason: DiscardReason) -> Effects:
         """Drop a copy; its control information is not merged.  [S000:dec.7]"""
-        return [
-            Indicate(
-                Discarded(
-                    source,
-                    pdu.number,
-                    Instant(pdu.stamp * self._tick_ns),
-                    self._now,
-                    reason,
-                    len(pdu.control),
-                    len(pdu.payload),
-                )
-            )
-        ]
+        return [Indicate(pdu.discarded(source, self._tick_ns, self._now, reason))]

@@ -22,8 +22,6 @@ Cost: control information O(1).
 import heapq
 from collections import deque
 
-import msgspec
-
 from orderwire.base import (
     Destinations,
     Effects,
@@ -40,9 +38,9 @@ from orderwire.base import (
 from orderwire.base.wire import encode_varint
 from orderwire.messaging.causal.core.pdu import (
     Burst,
+    CausalPdu,
     ClockStepped,
     Delivered,
-    Discarded,
     DiscardReason,
     Lost,
     Multicast,
@@ -67,21 +65,15 @@ def incarnation_of(first_stamp: int) -> int:
     return (first_stamp * 0x9E3779B97F4A7C15 >> 32) % INCARNATIONS
 
 
-class FifoPdu(msgspec.Struct, frozen=True, gc=False):
+class FifoPdu(CausalPdu, frozen=True, gc=False):
     """One copy of a message."""
 
-    number: int
-    stamp: int
-    destinations: Destinations
     sequence: int
     """How many copies its sender had sent to this destination before."""
     previous: int | None
     """Timestamp of the copy before it, in ticks; None for the first."""
     incarnation: int
     """Tag of its sender's incarnation."""
-    control: bytes
-    """Everything before the payload, as on the wire."""
-    payload: bytes
 
 
 class FifoCodec(HeadedCodec[FifoPdu]):
@@ -102,7 +94,7 @@ class FifoCodec(HeadedCodec[FifoPdu]):
         previous = stamp - age if age else None
         payload = payload_of(front, data, at)
         return FifoPdu(
-            number, stamp, destinations, sequence, previous, incarnation, front[:at], payload
+            number, stamp, destinations, front[:at], payload, sequence, previous, incarnation
         )
 
 
@@ -216,14 +208,7 @@ class FifoCore:
             self._sent[process] = sequence + 1
             self._previous[process] = stamp
             pdu = FifoPdu(
-                number,
-                stamp,
-                destinations,
-                sequence,
-                previous,
-                self._incarnation,
-                control,
-                payload,
+                number, stamp, destinations, control, payload, sequence, previous, self._incarnation
             )
             effects.append(Send(process, pdu))
         instant = clock.instant(stamp)
@@ -237,17 +222,13 @@ class FifoCore:
         """Deliver the copy and those that waited for it, or let it wait, or discard it."""
         clock = self._clock
         arrived = clock.advance(now)
-        if not 0 <= source < self._settings.members or source == self._me:
-            raise RemoteProtocolError(f"message from process {source}, which is not a peer")
-        if not pdu.destinations >> self._me & 1:
-            raise RemoteProtocolError(
-                f"message destinations {pdu.destinations:#x} do not include this process "
-                f"({self._me})"
-            )
+        is_peer = 0 <= source < self._settings.members and source != self._me
+        if not is_peer or not pdu.destinations >> self._me & 1:
+            raise pdu.refusal(source, self._me)
         incoming = self._incoming[source]
         reason = self._refuse(incoming, pdu)
         if reason is not None:
-            return [Indicate(self._discarded(source, pdu, arrived, reason))]
+            return [Indicate(pdu.discarded(source, self._settings.tick_ns, arrived, reason))]
         effects: Effects = []
         if pdu.incarnation != incoming.incarnation:
             if incoming.incarnation >= 0:
@@ -318,7 +299,7 @@ class FifoCore:
                 incoming.next += 1
                 self._waiting_count -= 1
                 self._clock.delivered(pdu.stamp)
-                effects.append(Indicate(self._delivered(source, pdu, arrived)))
+                effects.append(Indicate(pdu.delivered(source, self._settings.tick_ns, arrived)))
             elif incoming.lost and incoming.skip_lost():
                 probe("fifo: skipped what the link reported lost")
             elif incoming.waiting and (give_up or self._gap_is_over(incoming)):
@@ -357,27 +338,3 @@ class FifoCore:
         if not self._waiting_senders:
             return None
         return min(self._gap_deadline(self._incoming[p]) for p in self._waiting_senders)
-
-    def _delivered(self, source: ProcessId, pdu: FifoPdu, arrived: Instant) -> Delivered:
-        return Delivered(
-            source,
-            pdu.number,
-            self._clock.instant(pdu.stamp),
-            arrived,
-            pdu.payload,
-            pdu.destinations,
-            len(pdu.control),
-        )
-
-    def _discarded(
-        self, source: ProcessId, pdu: FifoPdu, arrived: Instant, reason: DiscardReason
-    ) -> Discarded:
-        return Discarded(
-            source,
-            pdu.number,
-            self._clock.instant(pdu.stamp),
-            arrived,
-            reason,
-            len(pdu.control),
-            len(pdu.payload),
-        )

@@ -28,7 +28,8 @@ from typing import TypeAlias
 
 from orderwire.base import ProcessId, RemoteProtocolError, read_varint
 from orderwire.base.wire import encode_varint
-from orderwire.messaging.causal.core.causal_node import CausalPdu, Wait
+from orderwire.messaging.causal.core.causal_node import Wait
+from orderwire.messaging.causal.core.pdu import CausalPdu
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import (
     INTEGER_BYTES,
@@ -37,6 +38,7 @@ from orderwire.messaging.causal.core.wire import (
     decode_set,
     encode_set,
     payload_of,
+    read_waits,
 )
 
 Entry: TypeAlias = tuple[int, int]
@@ -88,7 +90,7 @@ class ControlLayout:
                 pass  # An age of more than three bytes.
             else:
                 return encode_varint(len(parts) << 1 | 1) + b"".join(parts)
-        return _encode_entries(stamp, entries)
+        return encode_varint(len(entries) << 1) + encode_groups(stamp, entries)
 
     def encode_waits(self, stamp: int, waits: Sequence[Wait]) -> tuple[list[bytes], int]:
         """Return each dependency on the wire, and 1 if they are packed, else 0."""
@@ -109,9 +111,9 @@ def join_waits(parts: list[bytes], packed: int) -> bytes:
     return encode_varint(len(parts) << 1 | packed) + b"".join(parts)
 
 
-def _encode_entries(stamp: int, entries: Mapping[int, Entries]) -> bytes:
-    """Return CI in the compact form."""
-    out = bytearray(encode_varint(len(entries) << 1))
+def encode_groups(stamp: int, entries: Mapping[int, Entries]) -> bytes:
+    """Return each sender's entries in the compact form, without the count of senders."""
+    out = bytearray()
     append = out.append
     for sender, group in entries.items():
         several = len(group) > 1
@@ -134,6 +136,69 @@ def _encode_entries(stamp: int, entries: Mapping[int, Entries]) -> bytes:
             else:
                 out += encode_set(mask)
     return bytes(out)
+
+
+def read_entries(
+    data: bytes, at: int, stamp: int, count: int, members: int, size_max: int
+) -> tuple[dict[int, Entries], int]:
+    """Return the compact entries of `count` senders, at most `size_max` each, and the next offset.
+
+    Raises RemoteProtocolError, and IndexError at the end of the data.
+    """
+    # Varints of up to three bytes are written out for speed: every datagram passes here.
+    entries: dict[int, Entries] = {}
+    seen = 0
+    for _ in range(count):
+        head = data[at]
+        at += 1
+        if head > 0x7F:
+            head, at = read_varint(data, at - 1)
+        sender = head >> 1
+        if sender >= members or seen >> sender & 1:
+            raise RemoteProtocolError(
+                f"entries of sender {sender}, repeated or outside 0 … {members - 1}"
+            )
+        seen |= 1 << sender
+        size = 1
+        if head & 1:
+            size, at = read_varint(data, at)
+            if not 1 < size <= size_max:
+                raise RemoteProtocolError(
+                    f"{size} entries of sender {sender}, expected 2 to {size_max}"
+                )
+        group: list[Entry] = []
+        newer = stamp
+        for _ in range(size):
+            age = data[at]
+            at += 1
+            if age > 0x7F:
+                byte = data[at]
+                if byte < 0x80:
+                    age = age & 0x7F | byte << 7
+                    at += 1
+                elif data[at + 1] < 0x80:
+                    age = age & 0x7F | (byte & 0x7F) << 7 | data[at + 1] << 14
+                    at += 2
+                else:
+                    age, at = read_varint(data, at - 1)
+            if not 0 < age <= newer:
+                raise RemoteProtocolError(
+                    f"entry of sender {sender} is {age} ticks older than {newer}"
+                )
+            newer -= age
+            begin = at
+            mask = data[at]
+            at += 1
+            if mask > 0x7F:
+                mask = mask & 0x7F | data[at] << 7
+                at += 1
+            if mask & 1 or mask > 0x3FFF or mask >> 1 >> members:
+                mask, at = decode_set(data, begin, members)
+            else:
+                mask >>= 1
+            group.append((newer, mask))
+        entries[sender] = tuple(group)
+    return entries, at
 
 
 def printed_bytes(pdu: JangDeltaPdu, settings: OrderingSettings) -> int:
@@ -164,85 +229,25 @@ class JangDeltaCodec(HeadedCodec[JangDeltaPdu]):
         stamp, number, destinations, at = decode_head(front, self._members)
         entries: Mapping[int, Entries] = _NO_ENTRIES
         waits: tuple[Wait, ...] = ()
-        try:
-            if front[at]:
-                entries, at = self._parse_entries(front, at, stamp)
-            else:
-                at += 1
-            if front[at]:
-                waits, at = self._parse_waits(front, at, stamp)
-            else:
-                at += 1
-        except IndexError:
-            raise RemoteProtocolError(
-                f"control information runs past the end ({len(front)} bytes)"
-            ) from None
+        if front[at]:
+            entries, at = self._parse_entries(front, at, stamp)
+        else:
+            at += 1
+        if front[at]:
+            waits, at = self._parse_waits(front, at, stamp)
+        else:
+            at += 1
         payload = payload_of(front, data, at)
         return JangDeltaPdu(number, stamp, destinations, front[:at], payload, entries, waits)
 
     def _parse_entries(self, data: bytes, at: int, stamp: int) -> tuple[dict[int, Entries], int]:
-        # Varints of up to three bytes are written out for speed: every datagram passes here.
-        members = self._members
         count = data[at]
         at += 1
         if count > 0x7F:
             count, at = read_varint(data, at - 1)
         if count & 1:
             return self._unpack_entries(data, at, stamp, count >> 1)
-        count >>= 1
-        entries: dict[int, Entries] = {}
-        allowed = self._everyone
-        for _ in range(count):
-            head = data[at]
-            at += 1
-            if head > 0x7F:
-                head, at = read_varint(data, at - 1)
-            sender = head >> 1
-            if sender >= members or not allowed & 1 << sender:
-                raise RemoteProtocolError(
-                    f"entries of sender {sender}, repeated or outside 0 … {members - 1}"
-                )
-            allowed ^= 1 << sender
-            size = 1
-            if head & 1:
-                size, at = read_varint(data, at)
-                if not 1 < size <= members:
-                    raise RemoteProtocolError(
-                        f"{size} entries of sender {sender} in a group of {members}"
-                    )
-            group: list[Entry] = []
-            newer = stamp
-            for _ in range(size):
-                age = data[at]
-                at += 1
-                if age > 0x7F:
-                    byte = data[at]
-                    if byte < 0x80:
-                        age = age & 0x7F | byte << 7
-                        at += 1
-                    elif data[at + 1] < 0x80:
-                        age = age & 0x7F | (byte & 0x7F) << 7 | data[at + 1] << 14
-                        at += 2
-                    else:
-                        age, at = read_varint(data, at - 1)
-                if not 0 < age <= newer:
-                    raise RemoteProtocolError(
-                        f"entry of sender {sender} is {age} ticks older than {newer}"
-                    )
-                newer -= age
-                begin = at
-                mask = data[at]
-                at += 1
-                if mask > 0x7F:
-                    mask = mask & 0x7F | data[at] << 7
-                    at += 1
-                if mask & 1 or mask > 0x3FFF or mask >> 1 >> members:
-                    mask, at = decode_set(data, begin, members)
-                else:
-                    mask >>= 1
-                group.append((newer, mask))
-            entries[sender] = tuple(group)
-        return entries, at
+        return read_entries(data, at, stamp, count >> 1, self._members, self._members)
 
     def _unpack_entries(
         self, data: bytes, at: int, stamp: int, count: int
@@ -284,37 +289,7 @@ class JangDeltaCodec(HeadedCodec[JangDeltaPdu]):
             count, at = read_varint(data, at - 1)
         if count & 1:
             return self._unpack_waits(data, at, stamp, count >> 1)
-        count >>= 1
-        waits: list[Wait] = []
-        allowed = self._everyone
-        for _ in range(count):
-            sender = data[at]
-            at += 1
-            if sender > 0x7F:
-                sender, at = read_varint(data, at - 1)
-            age = data[at]
-            at += 1
-            if age > 0x7F:
-                byte = data[at]
-                if byte < 0x80:
-                    age = age & 0x7F | byte << 7
-                    at += 1
-                elif data[at + 1] < 0x80:
-                    age = age & 0x7F | (byte & 0x7F) << 7 | data[at + 1] << 14
-                    at += 2
-                else:
-                    age, at = read_varint(data, at - 1)
-            if sender >= self._members or not allowed & 1 << sender:
-                raise RemoteProtocolError(
-                    f"dependency on sender {sender}, repeated or outside 0 … {self._members - 1}"
-                )
-            allowed ^= 1 << sender
-            if not 0 < age <= stamp:
-                raise RemoteProtocolError(
-                    f"invalid dependency: {age} ticks older than a message with timestamp {stamp}"
-                )
-            waits.append((sender, stamp - age))
-        return tuple(waits), at
+        return read_waits(data, at, stamp, count >> 1, self._members)
 
     def _unpack_waits(
         self, data: bytes, at: int, stamp: int, count: int

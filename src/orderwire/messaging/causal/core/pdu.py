@@ -1,11 +1,11 @@
-"""Commands and indications that every ordering algorithm shares, and the contract of its codec."""
+"""The commands, indications and PDU that all ordering algorithms share, and their contracts."""
 
 from enum import Enum
 from typing import Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
-from orderwire.base import Core, Destinations, Instant, ProcessId
+from orderwire.base import Core, Destinations, Instant, ProcessId, RemoteProtocolError
 
 
 class Multicast(msgspec.Struct, frozen=True, gc=False, tag=True):
@@ -117,6 +117,43 @@ class Discarded(msgspec.Struct, frozen=True, gc=False):
     reason: DiscardReason
     control_bytes: int
     payload_bytes: int
+
+
+class CausalPdu(msgspec.Struct, frozen=True, gc=False):
+    """One copy of a message; an algorithm's PDU adds its control information."""
+
+    number: int
+    stamp: int
+    """τ_m, in ticks."""
+    destinations: Destinations
+    """m.D, the sender itself included when it is one."""
+    control: bytes
+    """Everything before the payload, as on the wire."""
+    payload: bytes
+
+    def refusal(self, source: ProcessId, me: ProcessId) -> RemoteProtocolError:
+        """Return the error for a copy that is not addressed to `me`, or not from a peer."""
+        if self.destinations >> me & 1:
+            return RemoteProtocolError(f"message from process {source}, which is not a peer")
+        return RemoteProtocolError(
+            f"message destinations {self.destinations:#x} do not include this process ({me})"
+        )
+
+    def delivered(self, source: ProcessId, tick_ns: int, arrived: Instant) -> Delivered:
+        """Return the indication of this copy's delivery."""
+        stamp = Instant(self.stamp * tick_ns)
+        return Delivered(
+            source, self.number, stamp, arrived, self.payload, self.destinations, len(self.control)
+        )
+
+    def discarded(
+        self, source: ProcessId, tick_ns: int, arrived: Instant, reason: DiscardReason
+    ) -> Discarded:
+        """Return the indication that this copy is dropped."""
+        stamp = Instant(self.stamp * tick_ns)
+        return Discarded(
+            source, self.number, stamp, arrived, reason, len(self.control), len(self.payload)
+        )
 
 
 OrderingCommand = Multicast | Burst | Lost | Restarted | Reachable | ClockStepped

@@ -11,7 +11,7 @@ from typing import Any, Protocol, cast, runtime_checkable
 
 from orderwire.base import Effects, Indicate, Instant, ProcessId, probe
 from orderwire.messaging.causal.core.algorithm import Algorithm
-from orderwire.messaging.causal.core.causal_node import CausalPdu, Wait
+from orderwire.messaging.causal.core.causal_node import Wait
 from orderwire.messaging.causal.core.pdu import (
     Bursting,
     ClockStepped,
@@ -102,7 +102,8 @@ class Recovering:
     def receive(self, source: ProcessId, pdu: Any, now: Instant) -> Effects:
         """Discard an abandoned message, or pass it on."""
         if pdu.stamp <= self._abandoned:
-            return [Indicate(self._overtaken(source, pdu, now))]
+            reason = DiscardReason.OVERTAKEN
+            return [Indicate(pdu.discarded(source, self._settings.tick_ns, now, reason))]
         if self._oldest_arrival is None or pdu.stamp < self._oldest_arrival:
             self._oldest_arrival = pdu.stamp
         effects = self._core.receive(source, pdu, now)
@@ -113,10 +114,6 @@ class Recovering:
             case [Indicate(Discarded(reason=DiscardReason.FULL))]:
                 self._suspect(source, now)
         return effects
-
-    def _overtaken(self, source: ProcessId, pdu: CausalPdu, now: Instant) -> Discarded:
-        stamp, reason = Instant(pdu.stamp * self._settings.tick_ns), DiscardReason.OVERTAKEN
-        return Discarded(source, pdu.number, stamp, now, reason, len(pdu.control), len(pdu.payload))
 
     def wake(self, now: Instant) -> Effects:
         """Abandon the missing messages that have timed out."""

@@ -8,8 +8,6 @@ The memory of delivered messages is bounded, and any number of messages may over
 So a message that is too old to check is delivered. A participant's transport never duplicates one.
 """
 
-import msgspec
-
 from orderwire.base import (
     Destinations,
     Effects,
@@ -17,14 +15,13 @@ from orderwire.base import (
     Instant,
     LocalProtocolError,
     ProcessId,
-    RemoteProtocolError,
     Send,
     members_of,
 )
 from orderwire.messaging.causal.core.pdu import (
     Burst,
+    CausalPdu,
     Delivered,
-    Discarded,
     DiscardReason,
     Lost,
     Multicast,
@@ -34,30 +31,10 @@ from orderwire.messaging.causal.core.pdu import (
 )
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.stamps import StampClock
-from orderwire.messaging.causal.core.wire import HeadedCodec, decode_head, encode_head, payload_of
+from orderwire.messaging.causal.core.wire import encode_head
 
 STAMPS_REMEMBERED = 8_192
 """Per sender, duplicates of at least this many of the newest messages are recognised."""
-
-
-class UnorderedPdu(msgspec.Struct, frozen=True, gc=False):
-    """A message without control information beyond its header."""
-
-    number: int
-    stamp: int
-    destinations: Destinations
-    control: bytes
-    """Everything before the payload, as on the wire."""
-    payload: bytes
-
-
-class UnorderedCodec(HeadedCodec[UnorderedPdu]):
-    """The header, then the payload."""
-
-    def _parse(self, front: bytes, data: bytes | memoryview) -> UnorderedPdu:
-        stamp, number, destinations, at = decode_head(front, self._members)
-        payload = payload_of(front, data, at)
-        return UnorderedPdu(number, stamp, destinations, front[:at], payload)
 
 
 class UnorderedCore:
@@ -90,7 +67,7 @@ class UnorderedCore:
         clock = self._clock
         number, stamp = clock.stamp_send(destinations, now)
         control = encode_head(stamp, number, destinations)
-        pdu = UnorderedPdu(number, stamp, destinations, control, payload)
+        pdu = CausalPdu(number, stamp, destinations, control, payload)
         effects: Effects = [
             Send(process, pdu) for process in members_of(destinations) if process != self._me
         ]
@@ -103,17 +80,13 @@ class UnorderedCore:
             )
         return effects
 
-    def receive(self, source: ProcessId, pdu: UnorderedPdu, now: Instant) -> Effects:
+    def receive(self, source: ProcessId, pdu: CausalPdu, now: Instant) -> Effects:
         """Deliver the message, unless it is late or a duplicate."""
         clock = self._clock
         arrived = clock.advance(now)
-        if not 0 <= source < len(self._seen) or source == self._me:
-            raise RemoteProtocolError(f"message from process {source}, which is not a peer")
-        if not pdu.destinations >> self._me & 1:
-            raise RemoteProtocolError(
-                f"message destinations {pdu.destinations:#x} do not include this process "
-                f"({self._me})"
-            )
+        is_peer = 0 <= source < len(self._seen) and source != self._me
+        if not is_peer or not pdu.destinations >> self._me & 1:
+            raise pdu.refusal(source, self._me)
         reason: DiscardReason | None = None
         if clock.is_late(pdu.stamp):
             reason = DiscardReason.LATE
@@ -121,35 +94,11 @@ class UnorderedCore:
             reason = DiscardReason.FUTURE
         elif self._is_duplicate(source, pdu.stamp, pdu.number):
             reason = DiscardReason.DUPLICATE
-        instant = clock.instant(pdu.stamp)
+        tick_ns = clock.settings.tick_ns
         if reason is not None:
-            return [
-                Indicate(
-                    Discarded(
-                        source,
-                        pdu.number,
-                        instant,
-                        arrived,
-                        reason,
-                        len(pdu.control),
-                        len(pdu.payload),
-                    )
-                )
-            ]
+            return [Indicate(pdu.discarded(source, tick_ns, arrived, reason))]
         clock.delivered(pdu.stamp)
-        return [
-            Indicate(
-                Delivered(
-                    source,
-                    pdu.number,
-                    instant,
-                    arrived,
-                    pdu.payload,
-                    pdu.destinations,
-                    len(pdu.control),
-                )
-            )
-        ]
+        return [Indicate(pdu.delivered(source, tick_ns, arrived))]
 
     def _is_duplicate(self, source: ProcessId, stamp: int, number: int) -> bool:
         """Record a message; return whether it is known to have been delivered.

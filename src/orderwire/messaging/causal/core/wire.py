@@ -12,7 +12,7 @@ The shortest of the three is sent; any of them is understood.
 """
 
 import struct
-from typing import Generic, Protocol, TypeVar, cast
+from typing import Generic, cast
 
 from orderwire.base import (
     Destinations,
@@ -24,6 +24,8 @@ from orderwire.base import (
     write_varint,
 )
 from orderwire.base.wire import encode_varint
+from orderwire.messaging.causal.core.causal_node import PduT, Wait
+from orderwire.messaging.causal.core.pdu import CausalPdu
 from orderwire.messaging.causal.core.settings import OrderingSettings
 
 INTEGER_BYTES = 4
@@ -148,21 +150,44 @@ def decode_head(data: bytes, members: int) -> tuple[int, int, Destinations, int]
     return stamp, number, Destinations(mask), at
 
 
-class HeadedPdu(Protocol):
-    """A message between encoding and decoding."""
+def read_waits(
+    data: bytes, at: int, stamp: int, count: int, members: int
+) -> tuple[tuple[Wait, ...], int]:
+    """Return `count` dependencies, each a sender and an age, and the offset after them.
 
-    @property
-    def control(self) -> bytes:
-        """Everything before the payload, as on the wire."""
-        ...
-
-    @property
-    def payload(self) -> bytes:
-        """What the application has written."""
-        ...
-
-
-PduT = TypeVar("PduT", bound=HeadedPdu)
+    Raises RemoteProtocolError, and IndexError at the end of the data.
+    """
+    # Varints of up to three bytes are written out for speed: every datagram passes here.
+    waits: list[Wait] = []
+    seen = 0
+    for _ in range(count):
+        sender = data[at]
+        at += 1
+        if sender > 0x7F:
+            sender, at = read_varint(data, at - 1)
+        age = data[at]
+        at += 1
+        if age > 0x7F:
+            byte = data[at]
+            if byte < 0x80:
+                age = age & 0x7F | byte << 7
+                at += 1
+            elif data[at + 1] < 0x80:
+                age = age & 0x7F | (byte & 0x7F) << 7 | data[at + 1] << 14
+                at += 2
+            else:
+                age, at = read_varint(data, at - 1)
+        if sender >= members or seen >> sender & 1:
+            raise RemoteProtocolError(
+                f"dependency on sender {sender}, repeated or outside 0 … {members - 1}"
+            )
+        seen |= 1 << sender
+        if not 0 < age <= stamp:
+            raise RemoteProtocolError(
+                f"invalid dependency: {age} ticks older than a message with timestamp {stamp}"
+            )
+        waits.append((sender, stamp - age))
+    return tuple(waits), at
 
 
 class HeadedCodec(Generic[PduT]):
@@ -181,18 +206,31 @@ class HeadedCodec(Generic[PduT]):
         Of a large PDU in a receive buffer, only the front is copied at first, which holds all
         control information of most of them: so the payload is copied once.
         """
-        if isinstance(data, bytes):
-            return self._parse(data, data)
-        if len(data) <= FRONT_BYTES:
-            return self._parse(bytes(data), data)
         try:
-            return self._parse(bytes(data[:FRONT_BYTES]), data)
-        except RemoteProtocolError:
+            if isinstance(data, bytes):
+                return self._parse(data, data)
+            if len(data) > FRONT_BYTES:
+                try:
+                    return self._parse(bytes(data[:FRONT_BYTES]), data)
+                except (IndexError, RemoteProtocolError):
+                    pass
             return self._parse(bytes(data), data)
+        except IndexError:
+            raise RemoteProtocolError(
+                f"control information runs past the end ({len(data)} bytes)"
+            ) from None
 
     def _parse(self, front: bytes, data: bytes | memoryview) -> PduT:
-        """Parse the front of a PDU, or all of it.  Raises RemoteProtocolError."""
+        """Parse the front of a PDU, or all of it.  Raises RemoteProtocolError and IndexError."""
         raise NotImplementedError
+
+
+class UntaggedCodec(HeadedCodec[CausalPdu]):
+    """The header, then the payload."""
+
+    def _parse(self, front: bytes, data: bytes | memoryview) -> CausalPdu:
+        stamp, number, destinations, at = decode_head(front, self._members)
+        return CausalPdu(number, stamp, destinations, front[:at], payload_of(front, data, at))
 
 
 def payload_of(front: bytes, data: bytes | memoryview, at: int) -> bytes:
