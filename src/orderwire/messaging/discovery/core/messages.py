@@ -209,8 +209,8 @@ class Taken(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
 # -- between participants ---------------------------------------------------------------------
 
 
-class Join(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
-    """Broadcast: a new participant and its MAP. [S002:fig.7, FDP/1 R6]"""
+class _Routed(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The fields with which every broadcast begins."""
 
     to: Id
     frm: Id
@@ -219,6 +219,22 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
     hop: Hops
     hi: Id
     direction: Direction
+
+
+class _Ack(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Identifies the hop of a broadcast that has arrived."""
+
+    to: Id
+    frm: Id
+    src: Id
+    inc: Count
+    seq: Count
+    direction: Direction
+
+
+class Join(_Routed, frozen=True, tag=16):
+    """Broadcast: a new participant and its MAP. [S002:fig.7, FDP/1 R6]"""
+
     first: bool
     """Marks the joiner's nearest target, which also reports the ids between the two. [FDP/1 R8]"""
     map: MapRecord
@@ -227,65 +243,29 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
     """The members that the previous hop knows in the receiver's range."""
 
 
-class JoinAck(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
+class JoinAck(_Ack, frozen=True, tag=17):
     """Per-hop acknowledgement of a JOIN. Only first hops return MAPs. [S002:fig.6, FDP/1 R8]"""
 
-    to: Id
-    frm: Id
-    src: Id
-    inc: Count
-    seq: Count
-    direction: Direction
     maps: tuple[Carried, ...] | None
 
 
-class Update(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
+class Update(_Routed, frozen=True, tag=18):
     """Broadcast: a delta from MAP version `base` to `row.ver`. [S002:fig.8, FDP/1 R12]"""
 
-    to: Id
-    frm: Id
-    row: Row
-    seq: Count
-    hop: Hops
-    hi: Id
-    direction: Direction
     base: Count
     delta: bytes
 
 
-class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
+class Heartbeat(_Routed, frozen=True, tag=19):
     """Broadcast: liveness evidence and the current MAP version. [FDP/1 R12]"""
 
-    to: Id
-    frm: Id
-    row: Row
-    seq: Count
-    hop: Hops
-    hi: Id
-    direction: Direction
 
-
-class Leave(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
+class Leave(_Routed, frozen=True, tag=20):
     """Broadcast: this incarnation leaves the domain. [S002:fig.9, FDP/1 R17]"""
 
-    to: Id
-    frm: Id
-    row: Row
-    seq: Count
-    hop: Hops
-    hi: Id
-    direction: Direction
 
-
-class LeaveAck(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
+class LeaveAck(_Ack, frozen=True, tag=21):
     """Per-hop acknowledgement of a LEAVE."""
-
-    to: Id
-    frm: Id
-    src: Id
-    inc: Count
-    seq: Count
-    direction: Direction
 
 
 class Pull(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
