@@ -10,12 +10,14 @@ from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import TypeAlias
 
-from orderwire.base import ProcessId, RemoteProtocolError
+from orderwire.base import ProcessId, RemoteProtocolError, members_of
+from orderwire.messaging.causal.baselines.shared_tag import SharedTagNode
 from orderwire.messaging.causal.baselines.tags_codec import (
     encode_entries,
     parse_entries,
     turned_round,
 )
+from orderwire.messaging.causal.core.causal_node import Wait
 from orderwire.messaging.causal.core.pdu import CausalPdu
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import INTEGER_BYTES, HeadedCodec, decode_head, payload_of
@@ -72,6 +74,36 @@ class PredecessorSets:
     def replace(self, process: int, sendings: Sendings) -> None:
         """Set what may be undelivered at this process."""
         self._sets[process] = sendings
+
+
+class PredecessorSetsNode(SharedTagNode[PredecessorSetsPdu]):
+    """Sends CB with each message, which waits for the set of its destination."""
+
+    PDU = PredecessorSetsPdu
+
+    def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
+        super().__init__(me, settings)
+        self._sets = PredecessorSets()
+        """CB."""
+
+    def _tag(self, stamp: int, remote: int) -> tuple[bytes, Sets]:
+        """[S001:sec.3.2] Piggyback CB, then record m."""
+        self._sets.forget(self._dead_before())
+        sets = self._sets.snapshot()
+        for process in members_of(remote):
+            self._sets.replace(process, self._with_own(sets.get(process, ()), stamp))
+        return encode_sets(stamp, sets), sets
+
+    def _waits(self, pdu: PredecessorSetsPdu) -> Iterable[Wait]:
+        return [(sender, stamp) for stamp, sender in pdu.sets.get(self._me, ())]
+
+    def _with_own(self, sendings: Sendings, stamp: int) -> Sendings:
+        """Return a destination's set after this member has sent a message to it."""
+        return self._cut(((stamp, int(self._me)), *sendings))
+
+    def _cut(self, sendings: Sendings) -> Sendings:
+        """Return what is kept of a set."""
+        raise NotImplementedError
 
 
 def unite(mine: Sendings, theirs: Sendings) -> Sendings:

@@ -19,51 +19,31 @@ state and on the wire. The sets forget only what has expired, or what newer mess
 from which anything else is taken would look complete.
 """
 
-from collections.abc import Iterable
-
 from orderwire.base import Destinations, ProcessId, members_of
 from orderwire.messaging.causal.baselines.predecessor_sets import (
-    PredecessorSets,
     PredecessorSetsCodec,
+    PredecessorSetsNode,
     PredecessorSetsPdu,
     Sendings,
-    Sets,
-    encode_sets,
     newest_per_sender,
     unite,
 )
-from orderwire.messaging.causal.baselines.shared_tag import SharedTagNode
-from orderwire.messaging.causal.core.causal_node import Wait
 from orderwire.messaging.causal.core.settings import OrderingSettings
 
 
-class YoshimotoMaxCb(SharedTagNode[PredecessorSetsPdu]):
+class YoshimotoMaxCb(PredecessorSetsNode):
     """Deliver in Δ-causal order with bounded tags, as published.  [S001:sec.3.2]
 
     Raises ValueError without a lifetime.
     """
 
     NAME = "yoshimoto-maxcb"
-    PDU = PredecessorSetsPdu
     HOLDS = True
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
         settings.require_lifetime(self.NAME)
         self._max_cb = settings.max_cb
-        self._sets = PredecessorSets()
-        """CB."""
-
-    def _tag(self, stamp: int, remote: int) -> tuple[bytes, Sets]:
-        """[S001:sec.3.2] Piggyback CB, then record m."""
-        self._sets.forget(self._dead_before())
-        sets = self._sets.snapshot()
-        for process in members_of(remote):
-            self._sets.replace(process, self._with_own(sets.get(process, ()), stamp))
-        return encode_sets(stamp, sets), sets
-
-    def _waits(self, pdu: PredecessorSetsPdu) -> Iterable[Wait]:
-        return [(sender, stamp) for stamp, sender in pdu.sets.get(self._me, ())]
 
     def _held_until(self, pdu: PredecessorSetsPdu) -> int:
         """[S001:sec.3.2] With a full set, hold until all messages that may be cut have expired."""
@@ -92,10 +72,6 @@ class YoshimotoMaxCb(SharedTagNode[PredecessorSetsPdu]):
     def _keeps(self, process: int) -> bool:
         """Whether to keep a set for this process."""
         return True
-
-    def _with_own(self, sendings: Sendings, stamp: int) -> Sendings:
-        """Return a destination's set after this member has sent a message to it."""
-        return self._cut(((stamp, int(self._me)), *sendings))
 
     def _cut(self, sendings: Sendings) -> Sendings:
         """Return the newest MAX_CB."""

@@ -28,6 +28,8 @@ same for all, so a floor that is forwarded is not rounded again, and floors do n
 from collections.abc import Sequence
 from typing import TypeAlias
 
+from msgspec.structs import replace
+
 from orderwire.base import Destinations, ProcessId, RemoteProtocolError, members_of, read_varint
 from orderwire.base.wire import encode_varint
 from orderwire.messaging.causal.core.causal_node import Wait
@@ -83,19 +85,7 @@ def loss_notice(pdu: BoundedJangPdu) -> BoundedJangPdu:
     """
     at = len(encode_head(pdu.stamp, pdu.number, pdu.destinations))
     control = pdu.control[:at] + bytes((pdu.control[at] | 1,)) + pdu.control[at + 1 :]
-    return BoundedJangPdu(
-        pdu.number,
-        pdu.stamp,
-        pdu.destinations,
-        control,
-        b"",
-        pdu.listed,
-        pdu.marks,
-        pdu.others,
-        pdu.floor,
-        pdu.floors,
-        True,
-    )
+    return replace(pdu, control=control, payload=b"", is_notice=True)
 
 
 def printed_bytes(pdu: BoundedJangPdu, settings: OrderingSettings) -> int:

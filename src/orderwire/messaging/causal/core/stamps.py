@@ -18,7 +18,6 @@ class StampClock:
 
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         assert 0 <= me < settings.members, f"process {me} in a group of {settings.members}"
-        self.me = me
         self.settings = settings
         self.now = Instant(0)
         """The latest clock reading. Readings that go backwards are clamped to it."""
