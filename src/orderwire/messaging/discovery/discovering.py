@@ -47,7 +47,7 @@ from orderwire.messaging.discovery.core.interest import InterestNode, Listed, Un
 from orderwire.messaging.discovery.core.map_codec import CompactMaps
 from orderwire.messaging.discovery.core.maps import EndpointData
 from orderwire.messaging.discovery.core.messages import Note, encode, encode_plain
-from orderwire.messaging.discovery.domain_settings import DomainSettings
+from orderwire.messaging.discovery.domain_settings import GROUP_SIZE, DomainSettings
 from orderwire.messaging.discovery.expiries import Expiries
 from orderwire.messaging.discovery.kinds import Kinds
 from orderwire.messaging.discovery.locating import MDNS_GROUP
@@ -319,7 +319,7 @@ class Discovering:
                 settings.domain,
                 transport.address,
                 self._submit,
-                id_space=settings.group_size,
+                id_space=GROUP_SIZE,
                 wish=settings.wish,
                 access=settings.zookeeper_access,
             )
@@ -328,7 +328,7 @@ class Discovering:
                 self._registry_path,
                 transport.address,
                 self._submit,
-                id_space=settings.group_size,
+                id_space=GROUP_SIZE,
                 wish=settings.wish,
                 domain=settings.domain,
                 known=core.roster.ring,
@@ -369,7 +369,7 @@ class Discovering:
             settings.discovery,
             rng,
             started_ms=time.time_ns() // 1_000_000,
-            id_space=settings.group_size,
+            id_space=GROUP_SIZE,
         )
         if self._mdns is not None:
             self._mdns.on_change = lambda found: setattr(id_source, "seeds", found)

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from orderwire.base import GROUP_SIZE_MAX, LocalProtocolError
+from orderwire.base import LocalProtocolError
 from orderwire.messaging.discovery.backbone import Backbone
 from orderwire.messaging.discovery.core.settings import FEW_MESSAGES, DiscoverySettings
 from orderwire.net.addresses import PORT_MAX, is_loopback, split_address
@@ -12,7 +12,7 @@ from orderwire.net.zookeeper.access import ZookeeperAccess
 
 DEFAULT_LISTEN = "127.0.0.1:0"
 GROUP_SIZE = 256
-"""Default size of the id space. A bootstrap server sets its own."""
+"""Size of the id space. A bootstrap server sets its own."""
 JOIN_S = 30.0
 """How long joining a domain may take."""
 LIVE_SETTINGS = msgspec.structs.replace(
@@ -46,7 +46,6 @@ class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """Preferred member id, granted if it is free."""
     credentials: Credentials | None = None
     insecure: bool = False
-    group_size: int = GROUP_SIZE
     join_s: float = JOIN_S
     interest_only: bool = False
     """Advertise endpoints only to members that match one. All members need the same value."""
@@ -99,7 +98,3 @@ class DomainSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             raise LocalProtocolError(f"listen={self.listen!r} must be an IPv4 address with mdns=")
         if not 0 <= self.data_port <= PORT_MAX:
             raise LocalProtocolError(f"data_port={self.data_port} must be from 0 to {PORT_MAX}")
-        if not 1 <= self.group_size <= GROUP_SIZE_MAX:
-            raise LocalProtocolError(
-                f"group_size={self.group_size} must be from 1 to {GROUP_SIZE_MAX}"
-            )

@@ -19,7 +19,7 @@ from orderwire.base import GROUP_SIZE_MAX, LocalProtocolError, ProcessId
 from orderwire.base.errors import SettingsProblem
 from orderwire.messaging.discovery.core.commands import Joined
 from orderwire.messaging.discovery.discovering import Discovering
-from orderwire.messaging.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
+from orderwire.messaging.discovery.domain_settings import DEFAULT_LISTEN, GROUP_SIZE, DomainSettings
 from orderwire.messaging.discovery.locating import locate
 from orderwire.messaging.discovery.refusals import JoinRefusals, JoinRefusedError
 from orderwire.messaging.samples import DiscoveryCounters
@@ -89,7 +89,7 @@ class LateJoin(Discovering):
         the domain has another id or size for this member; it calls `rename` to update `names`.
         """
         super().__init__(name, settings, **callbacks)
-        size, wish = settings.group_size, settings.wish
+        size, wish = GROUP_SIZE, settings.wish
         self.id = ProcessId(secrets.randbelow(size) if wish is None else wish % size)
         self.names[:] = [name if each == self.id else f"#{each}" for each in range(size)]
         self._alone = f"has not joined discovery domain {settings.domain!r} yet"

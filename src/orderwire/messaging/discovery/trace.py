@@ -59,8 +59,6 @@ class DiscoveryRecorder:
         self._early: list[_Write] = []
         self._version = 0
         """The last recorded version of the core's own MAP."""
-        self.unrecorded = 0
-        """Messages omitted because of `EARLY_EVENTS_MAX`."""
         self._write(lambda line, ahead: line.boot(now + ahead))
 
     def again(self, line: DiscoveryTimeline, now: int) -> None:
@@ -167,9 +165,7 @@ class DiscoveryRecorder:
         return 0 if entry is None or entry.inc != inc else max(0, now - entry.fresh)
 
     def _write_message(self, write: _Write) -> None:
-        if self._line is None and len(self._early) >= EARLY_EVENTS_MAX:
-            self.unrecorded += 1
-        else:
+        if self._line is not None or len(self._early) < EARLY_EVENTS_MAX:
             self._write(write)
 
     def _write(self, write: _Write) -> None:

@@ -4,9 +4,10 @@ An `IdSource` is part of a `DiscoveryNode`. Besides messages and indications, it
 ids, contacts to synchronise with, and `LostId` after a conflict.
 """
 
+from abc import ABC, abstractmethod
 from hashlib import sha256
 from random import Random
-from typing import Any, Protocol, TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -56,44 +57,49 @@ class LostId(msgspec.Struct, frozen=True):
 IdEffects: TypeAlias = list[Post | Indicate[Any] | Granted | Contact | LostId]
 
 
-class IdSource(Protocol):
+class IdSource(ABC):
     """A strategy for obtaining and keeping an id."""
 
-    @property
-    def seeds(self) -> tuple[Address, ...]:
-        """Addresses that anti-entropy probes occasionally, so that separate rings merge."""
+    seeds: tuple[Address, ...] = ()
+    """Addresses that anti-entropy probes occasionally, so that separate rings merge."""
+    met_seed = False
+    """Whether a seed has accepted a HELLO."""
+    _due: Instant | None = None
 
-    @property
-    def met_seed(self) -> bool:
-        """Whether a seed has accepted a HELLO."""
-
+    @abstractmethod
     def ask(self, lost_inc: int, now: Instant) -> IdEffects:
         """Start acquiring an id. `lost_inc` is the incarnation that lost its id, or 0."""
 
+    @abstractmethod
     def adopted(self, identity: int, inc: int, now: Instant) -> None:
         """Record that the node now uses this id."""
 
     def release(self, now: Instant) -> IdEffects:
         """Release the id, or stop acquiring one."""
+        return []
 
+    @abstractmethod
     def receive(self, source: Address, message: Message, now: Instant, roster: Roster) -> IdEffects:
         """Handle a message of the id assignment protocol."""
 
     def unreachable(self, address: Address, now: Instant) -> IdEffects:
         """Handle a failed connection."""
+        return []
 
     def wake(self, now: Instant) -> IdEffects:
         """Retry or renew, if due."""
+        return []
 
     def next_deadline(self) -> Instant | None:
         """Return when `wake` must next be called."""
+        return self._due
 
 
-class ExternalIdSource:
-    """Ids come from an external registry such as ZooKeeper, through the command `Granted`."""
+class ExternalIdSource(IdSource):
+    """Ids come from an external registry such as ZooKeeper, through the command `Granted`.
 
-    seeds: tuple[Address, ...] = ()
-    met_seed = False
+    The application deregisters the participant.
+    """
 
     def ask(self, lost_inc: int, now: Instant) -> IdEffects:
         """Indicate `IdWanted`."""
@@ -102,34 +108,15 @@ class ExternalIdSource:
     def adopted(self, identity: int, inc: int, now: Instant) -> None:
         """Do nothing: the registry maintains the id."""
 
-    def release(self, now: Instant) -> IdEffects:
-        """Do nothing: the application deregisters the participant."""
-        return []
-
     def receive(self, source: Address, message: Message, now: Instant, roster: Roster) -> IdEffects:
         """Raise RemoteProtocolError: there is no server or seed protocol."""
         raise RemoteProtocolError(
             f"unexpected {type(message).__name__} from {source}: ids are assigned externally"
         )
 
-    def unreachable(self, address: Address, now: Instant) -> IdEffects:
-        """Ignore the failure."""
-        return []
 
-    def wake(self, now: Instant) -> IdEffects:
-        """Do nothing: there are no timers."""
-        return []
-
-    def next_deadline(self) -> Instant | None:
-        """Return None."""
-        return None
-
-
-class ServerIdSource:
+class ServerIdSource(IdSource):
     """Ids are leased from a bootstrap server. [FDP/1 R1 R16]"""
-
-    seeds: tuple[Address, ...] = ()
-    met_seed = False
 
     def __init__(
         self,
@@ -151,7 +138,6 @@ class ServerIdSource:
         self._backoff = Backoff(1, REQUEST_BACKOFF_MAX)
         self._held: tuple[int, int] | None = None
         """The leased (id, incarnation); None while a request is outstanding and after release."""
-        self._due: Instant | None = None
 
     def ask(self, lost_inc: int, now: Instant) -> IdEffects:
         """Request an id, and retry with backoff until one is granted."""
@@ -232,10 +218,6 @@ class ServerIdSource:
         self._schedule_renewal(now)
         return [Post(self._server, Renew(self._held[0], self._guid, self._held[1], self._address))]
 
-    def next_deadline(self) -> Instant | None:
-        """Return when the next request or renewal is due."""
-        return self._due
-
 
 def drawn_id(guid: str, attempt: int, id_space: int) -> int:
     """Hash a GUID and an attempt number to a candidate id. [FDP/1 5]"""
@@ -243,7 +225,7 @@ def drawn_id(guid: str, attempt: int, id_space: int) -> int:
     return int.from_bytes(digest[:8], "big") % id_space
 
 
-class SeedIdSource:
+class SeedIdSource(IdSource):
     """Ids are hashed from the GUID and proposed to seeds, which return their members. [FDP/1 5]"""
 
     def __init__(
@@ -261,7 +243,6 @@ class SeedIdSource:
         if not 1 <= len(seeds) <= SEEDS_MAX:
             raise ValueError(f"{len(seeds)} seeds; expected 1 to {SEEDS_MAX}")
         self.seeds = seeds
-        self.met_seed = False
         self._guid = guid
         self._address = address
         self._settings = settings
@@ -271,7 +252,6 @@ class SeedIdSource:
         self._round = 0
         self._requesting = False
         self._held: int | None = None
-        self._due: Instant | None = None
         rank = seeds.index(address) + 1 if address in seeds else len(seeds) + ALONE_ROUNDS
         self._rounds_max = rank
         """Unanswered rounds before founding a ring. Staggered, so that the first seed founds it."""
@@ -360,17 +340,9 @@ class SeedIdSource:
         roster.learn_contact(Contact(message.id, message.addr, message.inc), now)
         return [Post(source, Members(message.id, message.inc, members))]
 
-    def unreachable(self, address: Address, now: Instant) -> IdEffects:
-        """Ignore the failure; the next round retries."""
-        return []
-
     def wake(self, now: Instant) -> IdEffects:
         """Start the next HELLO round, if due."""
         if self._due is None or self._due > now:
             return []
         self._due = None
         return self._hello(now) if self._requesting else []
-
-    def next_deadline(self) -> Instant | None:
-        """Return when the next round is due."""
-        return self._due

@@ -18,7 +18,7 @@ from orderwire.messaging.discovery.core.messages import Detail
 from orderwire.messaging.discovery.core.summaries import Interests
 
 FOREIGN_BYTES_MAX = 4 << 20
-"""Total size of reported entries. The excess, last in order of origin, is omitted and counted."""
+"""Total size of reported entries. The excess, last in order of origin, is omitted."""
 
 GatewayKey: TypeAlias = tuple[str, int, int]
 """A remote gateway's backbone, id and incarnation."""
@@ -42,8 +42,6 @@ class ForeignCache:
         self._expire_ns = expire_ns
         self._fail_ns = fail_ns
         self._responses: dict[GatewayKey, _CachedResponse] = {}
-        self.refused = 0
-        """Entries omitted from the last report because of a limit."""
 
     def put(self, key: GatewayKey, domain: str, held: Response) -> None:
         """Store a response as confirmed. Raises RemoteProtocolError if a MAP is malformed."""
@@ -128,7 +126,5 @@ class ForeignCache:
         for count, entry in enumerate(entries):
             room -= len(entry.map)
             if room < 0 or count == FOREIGN_MAX:
-                self.refused = len(entries) - count
                 return entries[:count]
-        self.refused = 0
         return entries

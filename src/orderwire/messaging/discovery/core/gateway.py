@@ -14,6 +14,7 @@ from typing import Any, Protocol, TypeAlias
 import msgspec
 
 from orderwire.base import NS_PER_MS, NS_PER_S, Indicate, Instant, RemoteProtocolError
+from orderwire.base.time import earliest
 from orderwire.messaging.discovery.core.asking import Asking, SummarySource
 from orderwire.messaging.discovery.core.commands import (
     Change,
@@ -51,7 +52,7 @@ from orderwire.messaging.discovery.core.summaries import (
     summary_of,
     unpack_hashes,
 )
-from orderwire.messaging.discovery.core.timers import Timers, soonest
+from orderwire.messaging.discovery.core.timers import Timers
 
 COLLECT = "collect"
 ROLE = "role"
@@ -251,11 +252,11 @@ class Gateway:
 
     def next_deadline(self) -> Instant | None:
         """Return when `wake` must next be called."""
-        due = soonest(self.home.next_deadline(), self._timers.next())
+        due = earliest(self.home.next_deadline(), self._timers.next())
         for ring in self._backbones.values():
-            due = soonest(due, ring.node.next_deadline())
+            due = earliest(due, ring.node.next_deadline())
             if ring.can_request:
-                due = soonest(due, ring.asking.next_deadline())
+                due = earliest(due, ring.asking.next_deadline())
         return due
 
     @property

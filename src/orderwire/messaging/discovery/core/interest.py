@@ -11,6 +11,7 @@ from random import Random
 import msgspec
 
 from orderwire.base import Indicate, Instant, RemoteProtocolError
+from orderwire.base.time import earliest
 from orderwire.messaging.discovery.core.asking import Asking, SummarySource
 from orderwire.messaging.discovery.core.commands import (
     Change,
@@ -40,7 +41,6 @@ from orderwire.messaging.discovery.core.summaries import (
     summary_of,
     unpack_hashes,
 )
-from orderwire.messaging.discovery.core.timers import soonest
 
 
 class Listed(msgspec.Struct, frozen=True):
@@ -114,7 +114,7 @@ class InterestNode:
     def next_deadline(self) -> Instant | None:
         """Return when `wake` must next be called."""
         asking = None if self.fdp.id is None else self._requests.next_deadline()
-        return soonest(self.fdp.next_deadline(), asking)
+        return earliest(self.fdp.next_deadline(), asking)
 
     def details(self) -> dict[int, Map]:
         """Return the peers that have matching endpoints, with those endpoints, by id."""

@@ -6,6 +6,7 @@ The protocol carries MAPs and `MapDelta`s as versioned bytes; `map_codec` encode
 from collections.abc import Iterable
 from enum import IntEnum
 from itertools import pairwise
+from operator import attrgetter
 from typing import Annotated, TypeAlias
 
 import msgspec
@@ -109,8 +110,8 @@ class Map(msgspec.Struct, frozen=True):
         own_ver: int = 0,
     ) -> "Map":
         """Build a MAP. Raises LocalProtocolError for duplicates and exceeded limits."""
-        ordered = tuple(sorted(endpoints, key=_key))
-        entries = tuple(sorted(foreign, key=_origin))
+        ordered = tuple(sorted(endpoints, key=attrgetter("key")))
+        entries = tuple(sorted(foreign, key=attrgetter("origin")))
         _check_participant(participant)
         for endpoint in ordered:
             _check_endpoint(endpoint)
@@ -191,18 +192,10 @@ def applied(old: Map, delta: MapDelta) -> Map:
         )
     return Map(
         delta.participant or old.participant,
-        tuple(sorted(endpoints.values(), key=_key)),
-        tuple(sorted(foreign.values(), key=_origin)),
+        tuple(sorted(endpoints.values(), key=attrgetter("key"))),
+        tuple(sorted(foreign.values(), key=attrgetter("origin"))),
         delta.own_ver,
     )
-
-
-def _key(endpoint: EndpointData) -> int:
-    return endpoint.key
-
-
-def _origin(entry: ForeignData) -> tuple[str, int]:
-    return entry.origin
 
 
 def _check_endpoint(endpoint: EndpointData) -> None:

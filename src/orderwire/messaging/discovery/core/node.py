@@ -8,6 +8,7 @@ from collections.abc import Hashable
 from random import Random
 
 from orderwire.base import Indicate, Instant, LocalProtocolError, RemoteProtocolError, probe
+from orderwire.base.time import earliest
 from orderwire.messaging.discovery.core.commands import (
     Change,
     Command,
@@ -49,7 +50,7 @@ from orderwire.messaging.discovery.core.settings import (
     MEMBERS_MAX,
     DiscoverySettings,
 )
-from orderwire.messaging.discovery.core.timers import Timers, soonest
+from orderwire.messaging.discovery.core.timers import Timers
 
 HEARTBEAT = "heartbeat"
 CHECK = "check"
@@ -154,7 +155,7 @@ class DiscoveryNode(ABC):
 
     def next_deadline(self) -> Instant | None:
         """Return when `wake` must next be called."""
-        return None if self.gone else soonest(self._timers.next(), self._id_source.next_deadline())
+        return None if self.gone else earliest(self._timers.next(), self._id_source.next_deadline())
 
     @property
     def id(self) -> int | None:

@@ -58,10 +58,3 @@ class Timers:
             _, _, name = heappop(self._heap)
             del self._due[name]
             yield name
-
-
-def soonest(first: Instant | None, second: Instant | None) -> Instant | None:
-    """Return the earlier of two optional deadlines."""
-    if first is None:
-        return second
-    return first if second is None or first <= second else second

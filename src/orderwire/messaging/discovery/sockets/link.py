@@ -113,12 +113,10 @@ class DiscoveryLink:
     def _respond_to_hello(self, stream: DiscoveryStream) -> None:
         """Respond to a HELLO, and choose the connection if this side has the smaller address."""
         assert stream.hello is not None
-        if not self._chooses:
-            self._owner.greet(stream, self)
-            return
         self._owner.greet(stream, self)
-        stream.send(FrameKind.CHOSEN)
-        self._use(stream)
+        if self._chooses:
+            stream.send(FrameKind.CHOSEN)
+            self._use(stream)
 
     def told(self, stream: DiscoveryStream) -> None:
         """Handle the peer's CHOSEN by using that connection. Raises RemoteProtocolError."""

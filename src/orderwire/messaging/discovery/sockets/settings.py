@@ -44,8 +44,6 @@ class TransportSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     held_bytes_max: int = 64 << 20
     """Limit on the buffered bytes of all incomplete incoming messages."""
     message_bytes_max: int = MESSAGE_BYTES_MAX
-    same_host: bool = True
-    """Accept a HELLO only from the host that it advertises, which is not the case behind a NAT."""
 
 
 def seconds(value_ns: int) -> float:

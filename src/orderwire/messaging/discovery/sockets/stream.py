@@ -168,10 +168,6 @@ class DiscoveryStream(asyncio.Protocol):
         if refusal is not None and self.dialled is None:
             self.send(FrameKind.REFUSED, refusal.encode())
 
-    def eof_received(self) -> bool:
-        """Close when the other side does."""
-        return False
-
     def pause_writing(self) -> None:
         """Record that the write buffer is full."""
         self.paused = True

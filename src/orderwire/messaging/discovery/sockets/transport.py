@@ -449,7 +449,7 @@ class DiscoveryTransport:
         except LocalProtocolError as error:  # The address came from a peer, not from the caller.
             raise OSError(str(error)) from None
         source = source_for(self.source, host)
-        binds = self.settings.same_host and source and (is_loopback(source[0]) or not any_source)
+        binds = source and (is_loopback(source[0]) or not any_source)
         return await connect_socket(family_of(host), (host, port), source if binds else None)
 
     async def start_stream(
@@ -551,7 +551,7 @@ class DiscoveryTransport:
                 host, _ = _numeric(hello.address)
             except LocalProtocolError as error:
                 raise PeerFault(LinkFault.STRANGER, str(error)) from None
-            if self.settings.same_host and host != stream.source:
+            if host != stream.source:
                 why = f"advertises {hello.address} but connects from another host, {stream.source}"
                 told = LinkRefusal(Reason.ADDRESS, f"this member {why}")
                 raise PeerFault(LinkFault.STRANGER, f"the peer {why}", told)
