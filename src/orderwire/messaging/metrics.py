@@ -1,7 +1,7 @@
 """A participant's counters as Prometheus metrics, for `Participant(http=…)`."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import asdict
@@ -43,14 +43,6 @@ class Measured(Protocol):
 
     def unready(self) -> list[str]:
         """Why samples do not reach the log or the spool."""
-
-
-def serve_metrics(
-    address: str, participant: Measured, readers: Iterable[Reader]
-) -> tuple[str, Callable[[], None]]:
-    """Start the endpoint. Returns its address and a blocking function that stops it."""
-    monitor = start_monitor(address, participant, readers)
-    return monitor.address, monitor.close
 
 
 def start_monitor(

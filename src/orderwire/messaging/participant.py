@@ -51,7 +51,7 @@ from orderwire.messaging.flow.flushing import report_losses
 from orderwire.messaging.loop_thread import LoopThread
 from orderwire.messaging.matching import Matching
 from orderwire.messaging.members import GroupMembers, listed
-from orderwire.messaging.metrics import serve_metrics
+from orderwire.messaging.metrics import start_monitor
 from orderwire.messaging.permissions import require_name, require_publish
 from orderwire.messaging.persistent.endpoints import CLOSE_LINGERS, PersistentEndpoints
 from orderwire.messaging.persistent.spooling import Spooling
@@ -342,8 +342,9 @@ class Participant(Subscribing, Requesting, Spooling, Renumbering):
             if isinstance(self._members, Discovering) and self._members.is_member:
                 await self._await_sponsor(self._members)
             if self.http is not None:
-                self.http, stop_http = serve_metrics(self.http, self, self._readers)
-                outputs.push_async_callback(asyncio.to_thread, stop_http)
+                monitor = start_monitor(self.http, self, self._readers)
+                self.http = monitor.address
+                outputs.push_async_callback(asyncio.to_thread, monitor.close)
             unclosed = Unclosed(self.name, self._owner.loop, self._flush_at_exit, self._has_written)
             outputs.callback(flush_at_exit(unclosed))
             self._components = stack.pop_all()

@@ -4,14 +4,13 @@ Such a group has no member that is known to run for long. So every participant i
 writer appends its own samples, and the others take over if it fails (see `durable`).
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 from orderwire.base import ClosedError, Instant, MembershipLostError, ProcessId
 from orderwire.messaging.bursts.sending import count_written
 from orderwire.messaging.control import PERSISTENT
 from orderwire.messaging.envelopes import pack_envelopes, unpack_envelopes
-from orderwire.messaging.matching import Matching
 from orderwire.messaging.permissions import allows
 from orderwire.messaging.persistent.meta import encode_causes
 from orderwire.messaging.qos import SelectiveTotal
@@ -20,7 +19,6 @@ from orderwire.messaging.routing.outlet import Outlet
 from orderwire.messaging.samples import Written
 from orderwire.messaging.total.core.pdu import Member
 from orderwire.messaging.total.durable.group_log import GroupLog
-from orderwire.messaging.total.durable.log_access import LogAccess
 from orderwire.messaging.total.durable.reports import DurableReport, encode_report
 from orderwire.messaging.total.durable.splitting import (
     BODIES,
@@ -48,7 +46,6 @@ from orderwire.messaging.total.sending import BATCH_BYTES
 from orderwire.messaging.total.sockets.member import EVERYBODY
 from orderwire.messaging.total.sockets.pack import TotalMessage
 from orderwire.messaging.transient.history import origin_of
-from orderwire.net.clock import GroupClock
 from orderwire.records.records import Cause
 from orderwire.records.samples import Envelope
 from orderwire.records.schemas import Schema
@@ -63,19 +60,7 @@ _ONE_MESSAGE = 1
 class TotalDomain(FoundingDomain):
     """The topics of one total-order group without voters."""
 
-    def __init__(
-        self,
-        order: SelectiveTotal,
-        me: ProcessId,
-        members: Sequence[str],
-        clock: GroupClock,
-        matching: Matching,
-        place: TotalPlace,
-        out: Callable[[str], None],
-        log: LogAccess | None = None,
-    ) -> None:
-        """See `GroupDomain`."""
-        super().__init__(order, me, members, clock, matching, place, out, log)
+    def _set_up(self, order: SelectiveTotal, place: TotalPlace) -> None:
         self._split = OpenBodies()
         """The durable messages whose bodies go to fewer members than their headers."""
         self.log = GroupLog(

@@ -98,6 +98,11 @@ class GroupDomain(Sending, Receiving):
         self._out = out
         self._was_member = False
         self._running = self._loop.create_task(self._run())
+        self._set_up(order, place)
+
+    @abstractmethod
+    def _set_up(self, order: SelectiveTotal, place: TotalPlace) -> None:
+        """Create the state that outlasts a membership."""
 
     def reopen(self) -> None:
         """Prepare for a new writer or reader, with which the application accepts a loss."""

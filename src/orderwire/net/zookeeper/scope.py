@@ -46,8 +46,6 @@ class SessionScope:
         self.malformed = 0
         """Invalid znodes, counted at each read."""
         self.malformed_last = ""
-        self.failures = 0
-        """Requests that timed out or were refused."""
         self.trouble: str | None = None
         """The latest error, until a step succeeds."""
         self.slots = asyncio.Semaphore(self.limits.asked_max)
@@ -96,8 +94,7 @@ class SessionScope:
         self.malformed_last = str(error)
 
     def failed(self, error: Exception) -> None:
-        """Count a failed request, and log the first of a series."""
-        self.failures += 1
+        """Record a failed request, and log the first of a series."""
         if self.trouble is None and self.usable:
             _LOG.warning("ZooKeeper: %s", error)
         self.trouble = str(error)

@@ -2,12 +2,11 @@
 
 import asyncio
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
-from orderwire.base import PersistenceError, ProcessId
+from orderwire.base import PersistenceError
 from orderwire.messaging.control import PERSISTENT
 from orderwire.messaging.envelopes import pack_envelopes
-from orderwire.messaging.matching import Matching
 from orderwire.messaging.qos import SelectiveTotal
 from orderwire.messaging.reader import Reader
 from orderwire.messaging.routing.outlet import Outlet
@@ -15,7 +14,6 @@ from orderwire.messaging.samples import Written
 from orderwire.messaging.total.authorising import Samples
 from orderwire.messaging.total.core.pdu import Member
 from orderwire.messaging.total.core.voting.service import QUARANTINE_SESSIONS
-from orderwire.messaging.total.durable.log_access import LogAccess
 from orderwire.messaging.total.fragments import fragments
 from orderwire.messaging.total.group_domain import GroupDomain
 from orderwire.messaging.total.groups import Group
@@ -28,7 +26,6 @@ from orderwire.messaging.total.payload import WriteEntry, digest, encode_starts,
 from orderwire.messaging.total.receiving import with_causes
 from orderwire.messaging.total.sending import BATCH_BYTES
 from orderwire.messaging.total.sockets.pack import TotalMessage
-from orderwire.net.clock import GroupClock
 from orderwire.records.records import Cause
 from orderwire.records.samples import Envelope
 from orderwire.records.schemas import Schema
@@ -53,19 +50,7 @@ def log_id_of(order: SelectiveTotal, place: TotalPlace) -> str:
 class VoterDomain(GroupDomain):
     """The topics of one group with voters. A voter also runs its hub here."""
 
-    def __init__(
-        self,
-        order: SelectiveTotal,
-        me: ProcessId,
-        members: Sequence[str],
-        clock: GroupClock,
-        matching: Matching,
-        place: TotalPlace,
-        out: Callable[[str], None],
-        log: LogAccess | None = None,
-    ) -> None:
-        """See `GroupDomain`."""
-        super().__init__(order, me, members, clock, matching, place, out, log)
+    def _set_up(self, order: SelectiveTotal, place: TotalPlace) -> None:
         assert place.links is not None
         self.log_id = log_id_of(order, place).encode()
         self._links = place.links.of(self._digest, order.voters)
