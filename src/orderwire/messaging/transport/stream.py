@@ -133,6 +133,7 @@ class PeerStream(asyncio.BufferedProtocol):
         *,
         dialled: ProcessId | None = None,
         silence_s: float | None = None,
+        buffered_bytes_max: int = BUFFERED_BYTES_MAX,
     ) -> None:
         self._owner = owner
         self.dialled = dialled
@@ -140,6 +141,7 @@ class PeerStream(asyncio.BufferedProtocol):
         self._buffer = FrameBuffer(_LENGTH, FRAME_BYTES_MAX, lent_bytes_min=LARGE_BYTES)
         self._transport: asyncio.Transport | None = None
         self._failure_timeout_s = silence_s
+        self._buffered_bytes_max = buffered_bytes_max
         self.paused = False
         """Whether the write buffer is above its high-water mark."""
         self.on_resumed: Callable[[], None] | None = None
@@ -195,7 +197,7 @@ class PeerStream(asyncio.BufferedProtocol):
             return False
         length = sum(map(len, parts))
         assert length < FRAME_BYTES_MAX, f"frame of {length} bytes, at most {FRAME_BYTES_MAX - 1}"
-        if transport.get_write_buffer_size() + length > BUFFERED_BYTES_MAX:
+        if transport.get_write_buffer_size() + length > self._buffered_bytes_max:
             transport.abort()
             return False
         header = _LENGTH.pack(length + 1, kind)

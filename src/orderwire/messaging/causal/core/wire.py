@@ -184,7 +184,7 @@ def read_waits(
         seen |= 1 << sender
         if not 0 < age <= stamp:
             raise RemoteProtocolError(
-                f"invalid dependency: {age} ticks older than a message with timestamp {stamp}"
+                f"invalid dependency: {age} ticks older than {stamp}, the message's timestamp"
             )
         waits.append((sender, stamp - age))
     return tuple(waits), at

@@ -43,6 +43,7 @@ PDU_BYTES_MAX = 56_000
 """The largest PDU that fits one datagram with all headers."""
 UP_HEAD_BYTES = _HEAD_BYTES + _UP.size
 DOWN_HEAD_BYTES = _HEAD_BYTES + _DOWN.size
+NUMBER_MAX = (1 << 64) - 1
 WHY_BYTES_MAX = 500
 _KINDS = [MAGIC + bytes((kind,)) for kind in range(6)]
 
