@@ -260,10 +260,6 @@ class PeerStream(asyncio.BufferedProtocol):
         finally:
             self._owner.stream_batch(self)
 
-    def eof_received(self) -> bool:
-        """Close when the peer does."""
-        return False
-
     def pause_writing(self) -> None:
         """Record that the write buffer is above its high-water mark."""
         self.paused = True

@@ -10,13 +10,15 @@ from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import TypeAlias
 
-from orderwire.base import Destinations, ProcessId, RemoteProtocolError, members_of
+from orderwire.base import ProcessId, RemoteProtocolError, members_of
+from orderwire.messaging.causal.baselines.shared_tag import SharedTagNode
 from orderwire.messaging.causal.baselines.tags_codec import (
     encode_entries,
-    read_entries,
+    parse_entries,
     turned_round,
 )
-from orderwire.messaging.causal.core.causal_node import CausalPdu
+from orderwire.messaging.causal.core.causal_node import Wait
+from orderwire.messaging.causal.core.pdu import CausalPdu
 from orderwire.messaging.causal.core.settings import OrderingSettings
 from orderwire.messaging.causal.core.wire import INTEGER_BYTES, HeadedCodec, decode_head, payload_of
 
@@ -74,6 +76,36 @@ class PredecessorSets:
         self._sets[process] = sendings
 
 
+class PredecessorSetsNode(SharedTagNode[PredecessorSetsPdu]):
+    """Sends CB with each message, which waits for the set of its destination."""
+
+    PDU = PredecessorSetsPdu
+
+    def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
+        super().__init__(me, settings)
+        self._sets = PredecessorSets()
+        """CB."""
+
+    def _tag(self, stamp: int, remote: int) -> tuple[bytes, Sets]:
+        """[S001:sec.3.2] Piggyback CB, then record m."""
+        self._sets.forget(self._dead_before())
+        sets = self._sets.snapshot()
+        for process in members_of(remote):
+            self._sets.replace(process, self._with_own(sets.get(process, ()), stamp))
+        return encode_sets(stamp, sets), sets
+
+    def _waits(self, pdu: PredecessorSetsPdu) -> Iterable[Wait]:
+        return [(sender, stamp) for stamp, sender in pdu.sets.get(self._me, ())]
+
+    def _with_own(self, sendings: Sendings, stamp: int) -> Sendings:
+        """Return a destination's set after this member has sent a message to it."""
+        return self._cut(((stamp, int(self._me)), *sendings))
+
+    def _cut(self, sendings: Sendings) -> Sendings:
+        """Return what is kept of a set."""
+        raise NotImplementedError
+
+
 def unite(mine: Sendings, theirs: Sendings) -> Sendings:
     """Return the messages of both, newest first."""
     if not mine or mine == theirs:
@@ -109,7 +141,7 @@ def decode_sets(
     data: bytes, at: int, stamp: int, members: int, set_max: int
 ) -> tuple[dict[int, Sendings], int]:
     """Return the sets at this offset and the offset after them. Raises RemoteProtocolError."""
-    entries, at = read_entries(data, at, stamp, members)
+    entries, at = parse_entries(data, at, stamp, members)
     messages = [(sent, k, mask) for k, group in entries.items() for sent, mask in group]
     messages.sort(reverse=True)
     sets: dict[int, list[Sending]] = {}
@@ -147,10 +179,3 @@ class PredecessorSetsCodec(HeadedCodec[PredecessorSetsPdu]):
         sets, at = decode_sets(front, at, stamp, self._members, self._set_max)
         payload = payload_of(front, data, at)
         return PredecessorSetsPdu(number, stamp, destinations, front[:at], payload, sets)
-
-
-def others_of(mask: int, *without: int) -> Iterable[int]:
-    """Yield the members of a bit mask without these, ascending."""
-    for process in without:
-        mask &= ~(1 << process)
-    return members_of(Destinations(mask))

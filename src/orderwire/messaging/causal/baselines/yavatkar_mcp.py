@@ -9,28 +9,22 @@ so each sender's newest message to a destination replaces its older ones, for wh
 one, only in sets beyond `SET_MESSAGES_MAX`.
 """
 
-from collections.abc import Iterable
-
-from orderwire.base import Destinations, Effects, ProcessId, Send, members_of
+from orderwire.base import ProcessId, members_of
 from orderwire.messaging.causal.baselines.predecessor_sets import (
-    PredecessorSets,
     PredecessorSetsCodec,
+    PredecessorSetsNode,
     PredecessorSetsPdu,
     Sendings,
-    encode_sets,
     newest_per_sender,
-    others_of,
     unite,
 )
-from orderwire.messaging.causal.core.causal_node import CausalNode, Wait
 from orderwire.messaging.causal.core.settings import OrderingSettings
-from orderwire.messaging.causal.core.wire import encode_head
 
 SET_MESSAGES_MAX = 4_096
 """Messages to one destination that a set names before only the newest of each sender are kept."""
 
 
-class YavatkarMcp(CausalNode[PredecessorSetsPdu]):
+class YavatkarMcp(PredecessorSetsNode):
     """Deliver in Δ-causal order with full tags."""
 
     NAME = "yavatkar-mcp"
@@ -38,47 +32,20 @@ class YavatkarMcp(CausalNode[PredecessorSetsPdu]):
     def __init__(self, me: ProcessId, settings: OrderingSettings) -> None:
         super().__init__(me, settings)
         self._set_max = set_max(settings)
-        self._sets = PredecessorSets()
-        """CB, without the messages to this member, which are delivered or have expired."""
-
-    def _send_copies(
-        self,
-        effects: Effects,
-        number: int,
-        stamp: int,
-        destinations: Destinations,
-        remote: int,
-        payload: bytes,
-    ) -> int:
-        """Piggyback CB, then record m."""
-        self._sets.forget(self._dead_before())
-        sets = self._sets.snapshot()
-        control = encode_head(stamp, number, destinations) + encode_sets(stamp, sets)
-        pdu = PredecessorSetsPdu(number, stamp, destinations, control, payload, sets)
-        m = (stamp, int(self._me))
-        for process in members_of(Destinations(remote)):
-            effects.append(Send(process, pdu))
-            self._keep(process, (m, *sets.get(process, ())))
-        return len(control) * len(effects)
-
-    def _waits(self, pdu: PredecessorSetsPdu) -> Iterable[Wait]:
-        return [(sender, stamp) for stamp, sender in pdu.sets.get(self._me, ())]
 
     def _merge(self, source: ProcessId, pdu: PredecessorSetsPdu) -> None:
-        """Unite the sets, with m itself."""
+        """Unite the sets, with m itself. Messages to this member are delivered or have expired."""
         own = self._sets
         for process, sendings in pdu.sets.items():
             if process != self._me:
-                self._keep(process, unite(own.of(process), sendings))
+                own.replace(process, self._cut(unite(own.of(process), sendings)))
         m = ((pdu.stamp, int(source)),)
-        for process in others_of(pdu.destinations, source, self._me):
-            self._keep(process, unite(m, own.of(process)))
+        for process in members_of(pdu.destinations & ~self._me_bit & ~(1 << source)):
+            own.replace(process, self._cut(unite(m, own.of(process))))
         own.forget(self._dead_before())
 
-    def _keep(self, process: int, sendings: Sendings) -> None:
-        if len(sendings) > self._set_max:
-            sendings = newest_per_sender(sendings)
-        self._sets.replace(process, sendings)
+    def _cut(self, sendings: Sendings) -> Sendings:
+        return newest_per_sender(sendings) if len(sendings) > self._set_max else sendings
 
 
 def set_max(settings: OrderingSettings) -> int:
