@@ -24,7 +24,6 @@ from orderwire.pipeline.spark import compat
 from orderwire.pipeline.storage.hadoop import hadoop_path
 
 _LATIN = CONTINUATION.decode("latin-1")
-_CHAPTER_COLUMNS = "heading string, bytes bigint, characters bigint, words bigint, encoding string"
 _CHAPTER_SCHEMA = pa.schema(
     [
         ("heading", pa.string()),
@@ -113,7 +112,7 @@ def count_topic(messages: DataFrame) -> TextResult:
         kept.repartition(1)
         .sortWithinPartitions(*order)
         .select("value")
-        .mapInArrow(count_pieces, _CHAPTER_COLUMNS)
+        .mapInArrow(count_pieces, compat.spark_schema(_CHAPTER_SCHEMA))
         .collect()
     )
     chapters = [

@@ -38,6 +38,7 @@ from orderwire.pipeline.decoding.kinds import (
 from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark
 from orderwire.pipeline.decoding.text_values import normalized
 from orderwire.pipeline.decoding.values import UndecodableError, parse_leniently
+from orderwire.pipeline.log.arrays import as_mask
 
 MISSING = -1
 SECOND = 1_000_000
@@ -92,13 +93,13 @@ def stated_times(
     """
     notation = record.notation or Notation()
     chosen = np.full(len(payloads), MISSING, np.int64)
-    left = np.flatnonzero(_mask(payloads.is_valid()))
+    left = np.flatnonzero(as_mask(payloads.is_valid()))
     wrong_in = np.full(len(payloads), MISSING)
     for index, name in enumerate(notation.time_fields):
         if not len(left):
             break
         texts, zone = _texts(name, payloads, fields, record, left)
-        has_value = _mask(pc.not_equal(texts, ""))
+        has_value = as_mask(pc.not_equal(texts, ""))
         rows = left[has_value]
         own = zone if zones is None else np.where(zones[rows] == "", zone, zones[rows])
         times, is_unsure = _times(texts.filter(has_value), own, recorded[rows])
@@ -161,10 +162,6 @@ def _count(notes: Notes, note: Remark, mask: np.ndarray) -> None:
         notes[note] += int(mask.sum())
 
 
-def _mask(flags: pa.Array) -> np.ndarray:
-    return np.array(flags.fill_null(False), bool)
-
-
 def _texts(
     name: str, payloads: pa.Array, fields: pa.Table, record: Kind, rows: np.ndarray
 ) -> tuple[pa.Array, str]:
@@ -177,12 +174,14 @@ def _texts(
         texts = pc.utf8_trim(texts, '"')
     zone = kind.zone or notation.time_zone
     in_other_zone = kind.name == "timestamp" and kind.declared and kind.zone != zone
-    is_doubtful = _mask(texts.is_null()) | _mask(fields["_raw"].is_valid())[rows] | in_other_zone
+    is_doubtful = (
+        as_mask(texts.is_null()) | as_mask(fields["_raw"].is_valid())[rows] | in_other_zone
+    )
     if is_doubtful.any():
         doubtful = payloads.take(rows[is_doubtful])
         if not notation.csv_fields:  # other devices' payloads need no parsing
             mention = rf"\W{re.escape(path[-1])}\W|\\u"
-            is_mentioned = _mask(pc.match_substring_regex(doubtful, mention))
+            is_mentioned = as_mask(pc.match_substring_regex(doubtful, mention))
             doubtful = doubtful.filter(is_mentioned)
             is_doubtful[is_doubtful] = is_mentioned
         sent = pa.array([_sent(each, path, notation) for each in doubtful.to_pylist()], pa.string())
@@ -235,7 +234,7 @@ def _times(texts: pa.Array, zones: Zones, recorded: np.ndarray) -> tuple[np.ndar
     is_local = np.zeros(len(texts), bool)
     is_left = np.ones(len(texts), bool)
     for name, pattern in _COMMON.items():
-        if (is_common := _mask(pc.match_substring_regex(texts, pattern))).any():
+        if (is_common := as_mask(pc.match_substring_regex(texts, pattern))).any():
             common = pc.replace_substring_regex(texts.filter(is_common), r"(\.\d{6})\d+", r"\1")
             with suppress(pa.ArrowInvalid):  # such as 30 February
                 times[is_common] = common.cast(SCALARS[name]).cast(pa.int64())

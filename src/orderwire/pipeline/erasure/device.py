@@ -13,8 +13,8 @@ from orderwire.pipeline.decoding.formats.tags.columns import READING, is_tag_tab
 from orderwire.pipeline.erasure import messages
 from orderwire.pipeline.erasure.fields import Match
 from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.log.arrays import as_mask, where
 from orderwire.pipeline.log.names import has_wildcard, matcher
-from orderwire.pipeline.storage.masks import as_mask, where
 from orderwire.pipeline.storage.tables import is_undecoded
 from orderwire.records.names import kafka_name, parse_shared, split_key, topic_name
 

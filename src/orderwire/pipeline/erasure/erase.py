@@ -29,6 +29,7 @@ from orderwire.pipeline.journal.fleet_layout import FOLDER, POSITION, STAGED, he
 from orderwire.pipeline.journal.journal import RAW, CommitJournal
 from orderwire.pipeline.journal.records import FleetBatch, SharedRecords
 from orderwire.pipeline.journal.rows import tally_topics
+from orderwire.pipeline.log.arrays import as_mask
 from orderwire.pipeline.maintenance import operations, sorting
 from orderwire.pipeline.sequences.arrivals import Arrivals, Parcel, gathered
 from orderwire.pipeline.sequences.numbering import Collector
@@ -37,7 +38,6 @@ from orderwire.pipeline.sequences.spans import without
 from orderwire.pipeline.storage.features import check_removable
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import reported_files
-from orderwire.pipeline.storage.masks import as_mask
 from orderwire.pipeline.storage.parts import PartWriter, file_batches
 from orderwire.pipeline.storage.retention import Retention
 from orderwire.pipeline.storage.tables import TABLES, UPSERT, is_undecoded

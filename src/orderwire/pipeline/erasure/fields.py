@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.pipeline.erasure.values import ErasedValue, is_text, variants_as_json
-from orderwire.pipeline.storage.masks import as_mask, where
+from orderwire.pipeline.log.arrays import as_mask, where
 
 _PATH = b"orderwire.path"
 _ENCODING = b"orderwire.encoding"

@@ -10,6 +10,7 @@ from orderwire.base.tabular.locations import Location, files_under, put, remove_
 from orderwire.pipeline.storage import checkpoints
 from orderwire.pipeline.storage.delta_log import log_file
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.pipeline.storage.parts import parquet_bytes
 from orderwire.pipeline.storage.retention import LogListing, delete
 from orderwire.pipeline.storage.snapshot import Snapshot
 
@@ -37,13 +38,7 @@ def read_whole(file: Location) -> pa.Table:
 
 def overwrite(file: Location, rows: pa.Table) -> None:
     """Replace a Parquet file atomically."""
-    put(file, _encoded(rows), sync=True)
-
-
-def _encoded(rows: pa.Table) -> bytes:
-    content = pa.BufferOutputStream()
-    pq.write_table(rows, content)
-    return bytes(content.getvalue())
+    put(file, parquet_bytes(rows), sync=True)
 
 
 def _trim_checkpoint(root: Location, version: int, applications: Collection[str]) -> None:
@@ -56,7 +51,7 @@ def _trim_checkpoint(root: Location, version: int, applications: Collection[str]
     ids = pc.struct_field(actions["txn"], "appId")
     dropped = pc.or_(actions["remove"].is_valid(), pc.is_in(ids, pa.array(applications, ids.type)))
     kept = actions.filter(pc.invert(dropped))
-    checkpoints.publish(root, version, _encoded(kept))
+    checkpoints.publish(root, version, parquet_bytes(kept))
 
 
 def _delete_unused(table: Snapshot) -> None:

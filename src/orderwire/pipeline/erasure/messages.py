@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.pipeline.erasure.fields import Match
-from orderwire.pipeline.storage.masks import as_mask
+from orderwire.pipeline.log.arrays import as_mask
 
 COLUMNS = "topic", "_time", "_partition", "_offset", "_timestamp_ms"
 """They identify a message. The imported readings of one topic and time count as one."""

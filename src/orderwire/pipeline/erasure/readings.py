@@ -16,8 +16,8 @@ from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.erasure.device import Device, Keys
 from orderwire.pipeline.erasure.values import ErasedValue
 from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.log.arrays import as_mask, where
 from orderwire.pipeline.maintenance.old_rows import bounds_ms
-from orderwire.pipeline.storage.masks import as_mask, where
 
 ALL_TAGS = "*"
 EXAMPLES_MAX = 10

@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.storage.masks import as_mask
+from orderwire.pipeline.log.arrays import as_mask
 
 _NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+([eE][-+]?\d{1,3})?|[eE][-+]\d{1,3})?|NaN|-?Infinity")
 """Text such as `007` or `12e3` is an identifier, and must not select the number of another."""

@@ -4,13 +4,13 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import groupby
 
 from orderwire.pipeline.log.anchors import Anchor, Anchors
+from orderwire.pipeline.log.client import answered_bounds
 from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.log.offsets import (
     OffsetRange,
     RecordBytes,
     TopicPartition,
     Watermarks,
-    refuse_unanswered,
 )
 from orderwire.pipeline.log.surveys import bounds_by_topic
 from orderwire.pipeline.log.topic_probe import NativeProbe, TopicProbe
@@ -84,9 +84,7 @@ class NativeBrokers(BrokerProbes):
     def bounds(self, topics: Collection[str]) -> dict[str, dict[int, Watermarks]]:
         """Return the watermarks of the topics that exist."""
         partitions = self.client.partitions(list(topics))
-        bounds = self.client.bounds(partitions)
-        refuse_unanswered(partitions, bounds)
-        return bounds_by_topic(bounds)
+        return bounds_by_topic(answered_bounds(self.client, partitions))
 
     def last_records(self, wanted: list[OffsetRange]) -> Anchors:
         """Return the last record of each range that has one."""

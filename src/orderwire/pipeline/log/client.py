@@ -17,7 +17,13 @@ from orderwire.pipeline.errors import (
     TopicAccessError,
 )
 from orderwire.pipeline.log.anchors import Anchors
-from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, TopicPartition
+from orderwire.pipeline.log.offsets import (
+    Bounds,
+    OffsetRange,
+    Offsets,
+    TopicPartition,
+    refuse_unanswered,
+)
 
 Header = tuple[str, bytes | None]
 
@@ -112,6 +118,22 @@ class TopicClient(Protocol):
     def close(self) -> None:
         """Release connections."""
         ...
+
+
+def answered_bounds(client: TopicClient, partitions: Collection[TopicPartition]) -> Bounds:
+    """Return the watermarks of all these partitions. Raises BrokerUnavailableError."""
+    bounds = client.bounds(partitions)
+    refuse_unanswered(partitions, bounds)
+    return bounds
+
+
+def read_all(
+    client: TopicClient, bounds: Bounds, limits: ReadLimits
+) -> Iterator[tuple[TopicPartition, KafkaMessage]]:
+    """Yield the records between the watermarks, one partition after another."""
+    for where, marks in sorted(bounds.items()):
+        for messages in client.read(OffsetRange(*where, *marks), limits):
+            yield from ((where, message) for message in messages)
 
 
 @contextmanager

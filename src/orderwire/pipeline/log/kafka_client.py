@@ -33,6 +33,7 @@ from orderwire.pipeline.log.anchors import Anchor, Anchors, digest
 from orderwire.pipeline.log.client import (
     KafkaMessage,
     ReadLimits,
+    answered_bounds,
     ends_below,
     lost_below,
     replaced,
@@ -46,7 +47,6 @@ from orderwire.pipeline.log.offsets import (
     Offsets,
     TopicPartition,
     Watermarks,
-    refuse_unanswered,
 )
 from orderwire.pipeline.log.outages import despite_outages
 from orderwire.records.decompression import describe_failure
@@ -470,9 +470,7 @@ class KafkaClient:
         """
         if where not in self.partitions([where.topic]):
             return None
-        bounds = self.bounds([where])
-        refuse_unanswered([where], bounds)
-        return bounds[where]
+        return answered_bounds(self, [where])[where]
 
     def offsets_for_times(self, times_ms: Offsets) -> Offsets:
         """Return each partition's first offset at or after its time, or -1 if there is none.

@@ -9,8 +9,8 @@ from itertools import chain, product
 
 from orderwire.base import names as bridged
 from orderwire.pipeline.errors import OptionError, TopicAccessError
-from orderwire.pipeline.log.client import ReadLimits, TopicClient
-from orderwire.pipeline.log.offsets import Bounds, OffsetRange, refuse_unanswered
+from orderwire.pipeline.log.client import ReadLimits, TopicClient, answered_bounds, read_all
+from orderwire.pipeline.log.offsets import Bounds, OffsetRange
 from orderwire.records.enrolled import owner_of
 from orderwire.records.names import ALIASES_TOPIC, kafka_name, parse_shared, topic_name
 from orderwire.records.records import HEADER
@@ -115,20 +115,16 @@ class TopicCatalog:
     def _read_aliases(self) -> bool:
         """Read the aliases again if their topic has changed, and return whether it has."""
         client = self._client
-        limits = ReadLimits(fail_on_data_loss=False)
         aliases = {}
         self._denial = ""
         try:
-            partitions = client.partitions([ALIASES_TOPIC])
-            bounds = client.bounds(partitions)
-            refuse_unanswered(partitions, bounds)
+            bounds = answered_bounds(client, client.partitions([ALIASES_TOPIC]))
             if bounds == self._read:
                 return False
-            for where, marks in bounds.items():
-                for each in chain.from_iterable(client.read(OffsetRange(*where, *marks), limits)):
-                    name = (each.key() or b"").decode(errors="replace")
-                    # A tombstone leaves the name without a topic.
-                    aliases[name] = (each.value() or b"").decode(errors="replace")
+            for _, each in read_all(client, bounds, ReadLimits(fail_on_data_loss=False)):
+                name = (each.key() or b"").decode(errors="replace")
+                # A tombstone leaves the name without a topic.
+                aliases[name] = (each.value() or b"").decode(errors="replace")
         except TopicAccessError as error:
             self._denial = str(error)
             return False

@@ -15,7 +15,7 @@ from orderwire.pipeline.errors import (
     UnknownTopicError,
 )
 from orderwire.pipeline.log.anchors import Anchor, Anchors, digest
-from orderwire.pipeline.log.client import ReadLimits
+from orderwire.pipeline.log.client import ReadLimits, answered_bounds
 from orderwire.pipeline.log.corruption import lost_ranges
 from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient, spelled_id
 from orderwire.pipeline.log.offsets import (
@@ -23,7 +23,6 @@ from orderwire.pipeline.log.offsets import (
     Offsets,
     TopicPartition,
     Watermarks,
-    refuse_unanswered,
 )
 
 _UNCOMMITTED = {"isolation.level": "read_uncommitted"}
@@ -102,8 +101,7 @@ class NativeProbe:
             raise UnknownTopicError(
                 f"topic {self._topic} does not exist on {self._servers}; create it first"
             )
-        bounds = self._client.bounds(names)
-        refuse_unanswered(names, bounds)
+        bounds = answered_bounds(self._client, names)
         return {name.partition: marks for name, marks in bounds.items()}
 
     def digest(self, partition: int, offset: int) -> RecordDigest | None:

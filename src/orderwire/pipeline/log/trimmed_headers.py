@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.pipeline.log.arrays import as_mask
 from orderwire.pipeline.log.arrow import HEADERS_TYPE
 from orderwire.pipeline.log.order_columns import ORDER
 from orderwire.records.bridged import PUBLISHER_DIGITS, number_headers
@@ -62,7 +63,7 @@ class _Entries(NamedTuple):
 
     def find(self, name: str, row_count: int) -> tuple[np.ndarray, pa.Array]:
         """Return each row's number of headers with this name, and the index of its only one."""
-        at = np.flatnonzero(_mask(pc.equal(self.keys, name)))
+        at = np.flatnonzero(as_mask(pc.equal(self.keys, name)))
         counts = np.bincount(self.rows[at], minlength=row_count)
         indexes = np.zeros(row_count, np.int64)
         indexes[self.rows[at]] = at
@@ -101,7 +102,7 @@ def restored(rows: pa.RecordBatch) -> pa.Array:
     rows = rows.select(names)
     entries = _Entries.of(headers)
     counts, _ = entries.find(HEADER, len(rows))
-    is_trimmed = (counts == 0) & _mask(pc.and_(rows["_causes"].is_valid(), headers.is_valid()))
+    is_trimmed = (counts == 0) & as_mask(pc.and_(rows["_causes"].is_valid(), headers.is_valid()))
     if not is_trimmed.any():
         return headers
 
@@ -112,8 +113,8 @@ def restored(rows: pa.RecordBatch) -> pa.Array:
     parts = [_Entries.new(HEADER, _own_headers(rows, rests), is_trimmed), entries.where(~is_note)]
     for name, implied in _implied_headers(rows).items():
         counts, _ = entries.find(name, len(rows))
-        is_left_out = is_trimmed & (counts == 0) & _mask(implied.is_valid())
-        is_left_out[notes.rows[_mask(pc.equal(notes.values, name.encode()))]] = False
+        is_left_out = is_trimmed & (counts == 0) & as_mask(implied.is_valid())
+        is_left_out[notes.rows[as_mask(pc.equal(notes.values, name.encode()))]] = False
         parts.append(_Entries.new(name, implied, is_left_out))
     return _assembled(parts, headers)
 
@@ -123,18 +124,18 @@ def _trimmed_headers(rows: pa.RecordBatch) -> pa.Array:
     _, indexes = entries.find(HEADER, len(rows))
     own = entries.values.take(indexes)
     rests = _rests(own)
-    is_trimmed = _mask(pc.equal(own, _own_headers(rows, rests)))
+    is_trimmed = as_mask(pc.equal(own, _own_headers(rows, rests)))
     is_trimmed[entries.rows[_is_note(entries)]] = False  # an application's headers of these names
 
     is_kept = np.ones(len(entries.rows), bool)
     is_kept[indexes.filter(is_trimmed).to_numpy()] = False
-    is_usual = _mask(pc.equal(rests, _usual_rests(rows)))
+    is_usual = as_mask(pc.equal(rests, _usual_rests(rows)))
     notes = [_Entries.new(REST, rests, is_trimmed & ~is_usual)]
     for name, implied in _implied_headers(rows).items():
         counts, indexes = entries.find(name, len(rows))
-        is_implied = _mask(pc.equal(entries.values.take(indexes), implied))
+        is_implied = as_mask(pc.equal(entries.values.take(indexes), implied))
         is_kept[indexes.filter(is_trimmed & is_implied).to_numpy()] = False
-        is_absent = is_trimmed & (counts == 0) & _mask(implied.is_valid())
+        is_absent = is_trimmed & (counts == 0) & as_mask(implied.is_valid())
         if is_absent.any():
             notes.append(_Entries.new(ABSENT, pa.repeat(name.encode(), len(rows)), is_absent))
     return _assembled([*notes, entries.where(is_kept)], rows["_headers"])
@@ -228,15 +229,8 @@ def _matching(texts: pa.Array, pattern: str) -> pa.Array:
 
 
 def _is_note(entries: _Entries) -> np.ndarray:
-    return _mask(pc.or_(pc.equal(entries.keys, REST), pc.equal(entries.keys, ABSENT)))
+    return as_mask(pc.or_(pc.equal(entries.keys, REST), pc.equal(entries.keys, ABSENT)))
 
 
 def _offsets(counts: np.ndarray) -> pa.Array:
     return pa.array(np.concatenate([[0], np.cumsum(counts)]), pa.int32())
-
-
-def _mask(condition: pa.Array) -> np.ndarray:
-    if condition.null_count:
-        condition = condition.fill_null(False)
-    mask: np.ndarray = condition.to_numpy(zero_copy_only=False, writable=True)
-    return mask

@@ -14,9 +14,9 @@ import pyarrow as pa
 
 from orderwire.base.tabular.locations import Location, locate
 from orderwire.pipeline.errors import PipelineError
+from orderwire.pipeline.log.arrays import where
 from orderwire.pipeline.sequences.spans import EARLIEST_MS
 from orderwire.pipeline.storage.concurrency import FILES_AT_ONCE, concurrently
-from orderwire.pipeline.storage.masks import where
 from orderwire.pipeline.storage.parts import PartitionValues, PartWriter, file_batches
 
 NEVER = int(np.iinfo(np.int64).max)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from orderwire.pipeline.errors import OffsetsWentBackError
-from orderwire.pipeline.log.client import TopicClient
+from orderwire.pipeline.log.client import TopicClient, answered_bounds
 from orderwire.pipeline.log.offsets import (
     LATEST,
     Bounds,
@@ -21,7 +21,6 @@ from orderwire.pipeline.log.offsets import (
     TopicPartition,
     Watermarks,
     losses,
-    refuse_unanswered,
 )
 from orderwire.pipeline.source.options import SourceOptions
 from orderwire.pipeline.source.subscription import Subscription
@@ -76,8 +75,7 @@ def resolve(
     partitions = own.keys() & client.partitions(sorted({where.topic for where in own}))
     if ends.all_except is not None:
         partitions |= set(Subscription(options).checked_partitions(client)) - ends.all_except
-    bounds = client.bounds(partitions)
-    refuse_unanswered(partitions, bounds)
+    bounds = answered_bounds(client, partitions)
     _report_losses(options, ranges, {**dict.fromkeys(own, Watermarks(low=0, high=0)), **bounds})
 
     planned = []

@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 from orderwire.pipeline.errors import OptionError, UnknownTopicError
 from orderwire.pipeline.log import offsets as plan
-from orderwire.pipeline.log.client import TopicClient
+from orderwire.pipeline.log.client import TopicClient, answered_bounds
 from orderwire.pipeline.log.exclusion import RecordFilter, all_records
 from orderwire.pipeline.log.offsets import Bounds, Offsets, TopicPartition, refuse_unanswered
 from orderwire.pipeline.source.options import SourceOptions
@@ -58,10 +58,7 @@ class Subscription:
 
     def bounds(self, client: TopicClient) -> Bounds:
         """Return the watermarks of all `checked_partitions`. Raises PipelineError."""
-        found = self.checked_partitions(client)
-        bounds = client.bounds(found)
-        refuse_unanswered(found, bounds)
-        return bounds
+        return answered_bounds(client, self.checked_partitions(client))
 
     def check_matches(self, *, may_appear: bool) -> None:
         """Report the patterns that no topic matches. Raises OptionError if nothing can be read."""

@@ -9,6 +9,8 @@ from typing import Any
 
 import pyarrow as pa
 
+from orderwire.pipeline.log.arrays import pack
+
 Entry = Mapping[str, Any]
 _FEW = 0.1
 """Up to this share of a column, reading single values is faster."""
@@ -19,11 +21,7 @@ class _Columns:
 
     def __init__(self, table: pa.Table) -> None:
         self.positions = {name: at for at, name in enumerate(table.column_names)}
-        output = pa.BufferOutputStream()
-        options = pa.ipc.IpcWriteOptions(compression="zstd", use_threads=False)
-        with pa.ipc.new_stream(output, table.schema, options=options) as writer:
-            writer.write_table(table.combine_chunks())
-        self._compressed = output.getvalue().to_pybytes()
+        self._compressed = pack(table.combine_chunks(), "zstd")
         self._used: dict[str, pa.Array] = {}
 
     def column(self, name: str) -> pa.Array:

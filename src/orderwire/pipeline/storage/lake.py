@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 import pyarrow as pa
-import pyarrow.parquet as pq
 from deltalake import CommitProperties, DeltaTable, Schema, Transaction
 from deltalake.exceptions import CommitFailedError
 from deltalake.transaction import AddAction
@@ -222,11 +221,8 @@ class Lake(TableCatalog):
             if not rows.num_rows:
                 return []
             file = folder / f"part-{uuid.uuid4().hex}.parquet"
-            output = pa.BufferOutputStream()
-            pq.write_table(
-                rows, output, compression=COMPRESSION, row_group_size=parts.ROW_GROUP_ROWS
-            )
-            put(file, output.getvalue().to_pybytes(), sync=False)
+            options = {"compression": COMPRESSION, "row_group_size": parts.ROW_GROUP_ROWS}
+            put(file, parts.parquet_bytes(rows, **options), sync=False)
             return lake_files.reported_files(folder, {file.name: rows.num_rows})
 
         return self.append_files(name, rows.schema, write, application, batch, describe=describe)

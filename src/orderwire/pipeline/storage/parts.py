@@ -307,6 +307,13 @@ def _footer(opened: pa.NativeFile) -> pq.FileMetaData | None:
     return pq.read_metadata(pa.BufferReader(tail))
 
 
+def parquet_bytes(rows: pa.Table, **options: Any) -> bytes:
+    """Return the content of a small file. The options are those of `pq.write_table`."""
+    content = pa.BufferOutputStream()
+    pq.write_table(rows, content, **options)
+    return bytes(content.getvalue())
+
+
 def write_batches(
     batches: Iterable[pa.RecordBatch],
     folder: Location,

@@ -28,6 +28,7 @@ from orderwire.audit.split.log_rows import FilePiece, position_rows
 from orderwire.audit.split.tasks import VIOLATIONS_TABLE, UnsplittableError
 from orderwire.base.tabular.locations import open_input
 from orderwire.pipeline.analysis.audit.spread import AuditEngine, SparkSpread
+from orderwire.pipeline.log.arrays import pack, unpack
 from orderwire.pipeline.spark.shipping import prepare_executors
 
 PIECE_ROWS = 250_000
@@ -121,7 +122,7 @@ def _size(file: EventFile) -> int:
 
 
 def _write(file: Path, blocks: Iterable[bytes]) -> None:
-    tables = map(_unpack, blocks)
+    tables = map(unpack, blocks)
     with pq.ParquetWriter(file, (first := next(tables)).schema) as writer:
         writer.write_table(first)
         for table in tables:
@@ -132,31 +133,18 @@ def _pieces(table: pa.Table) -> list[pa.Table]:
     return [table.slice(start, PIECE_ROWS) for start in range(0, len(table) or 1, PIECE_ROWS)]
 
 
-def _pack(table: pa.Table) -> bytes:
-    sink = pa.BufferOutputStream()
-    with pa.ipc.new_stream(
-        sink, table.schema, options=pa.ipc.IpcWriteOptions(compression="zstd")
-    ) as writer:
-        writer.write_table(table.combine_chunks())
-    return bytes(sink.getvalue())
-
-
-def _unpack(block: bytes) -> pa.Table:
-    return pa.ipc.open_stream(block).read_all()
-
-
 def _read(
     layout: LogFormat, item: tuple[int, EventFile]
 ) -> Iterator[tuple[int, int, FilePart, bytes]]:
     part = read_part(item[1], layout.columns)
     for number, piece in enumerate(_pieces(part.rows)):
-        yield item[0], number, replace(part, rows=None), _pack(piece)
+        yield item[0], number, replace(part, rows=None), pack(piece.combine_chunks(), "zstd")
 
 
 def _parts(pieces: Iterable[tuple[int, int, FilePart, bytes]]) -> Iterator[FilePart]:
     for _, group in groupby(sorted(pieces, key=itemgetter(0, 1)), itemgetter(0)):
         _, _, parts, blocks = zip(*group, strict=True)
-        yield replace(parts[0], rows=pa.concat_tables(map(_unpack, blocks)))
+        yield replace(parts[0], rows=pa.concat_tables(map(unpack, blocks)))
 
 
 def _check(
@@ -170,4 +158,4 @@ def _check(
     blocks = _pieces(violations) if with_violations else []
     yield -1, (result, len(blocks))
     for number, block in enumerate(blocks):
-        yield number, _pack(named_violations(log, block))
+        yield number, pack(named_violations(log, block).combine_chunks(), "zstd")

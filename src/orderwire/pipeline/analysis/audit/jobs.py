@@ -14,6 +14,7 @@ import itertools
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
+from typing import Any
 
 import pyarrow as pa
 from msgspec.structs import replace
@@ -43,6 +44,7 @@ from orderwire.pipeline.analysis.audit.rounds import (
     SparkAudit,
     audit_in_rounds,
     round_of,
+    unpacked_frame,
     violations_frame,
 )
 from orderwire.pipeline.analysis.audit.shuffle import ShuffledRounds, plan_frame
@@ -56,17 +58,16 @@ from orderwire.pipeline.analysis.audit.tasks import (
     Task,
     audit_from_files,
     audit_opened,
-    audit_whole,
+    opened,
     pairs_from_files,
-    rows_of,
     survey_groups,
-    unpack,
     violations_from_files,
 )
 from orderwire.pipeline.analysis.audit.topic_trace import read_topic
 from orderwire.pipeline.analysis.event_source import file_events, topic_source
 from orderwire.pipeline.analysis.named_source import EVENTS, Named, NamedTopic, named_source
 from orderwire.pipeline.ingestion.traces import decoded_events
+from orderwire.pipeline.log.arrays import unpack
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake import Lake
@@ -138,11 +139,7 @@ def _audit_decoded(
         if open_whole is None:
             yield shuffled()
             return
-        task = spark.sparkContext.parallelize([open_whole], 1)
-        ((report, rows),) = task.map(partial(audit_opened, options=options)).collect()
-        yield SparkAudit(
-            report, lambda: violations_frame(spark, unpack(rows)), lambda: shuffled().pairs
-        )
+        yield _audit_in_one_task(spark, open_whole, options, lambda: shuffled().pairs)
 
 
 @contextmanager
@@ -165,11 +162,17 @@ def audit_files(
     names = tuple(str(locate(file).absolute()) for file in files)
     trace = Files(names, versioned, next(_audits))
     events = sum(group.events for group in groups)
+    rounds = _FileRounds(spark, trace, events)
+
+    def pairs() -> DataFrame:
+        plans = _plan(spark, trace, groups, options)
+        tasks = [task for plan in plans.values() for task in plan.share_tasks()]
+        return rounds.pairs(tasks) if tasks else spark.createDataFrame([], PAIRS_DDL)
+
     if events < 2 * (options.slice_events or EVENTS_TARGET):
-        yield _audit_in_one_task(spark, trace, groups, options)
+        yield _audit_in_one_task(spark, partial(opened, trace), options, pairs)
         return
     plans = _plan(spark, trace, groups, options)
-    rounds = _FileRounds(spark, trace, events)
     with closing(rounds), AuditEngine(spark) as engine:
         engine.task_rows.add(max(sum(it.events for it in part) for part in _surveys(spark, groups)))
         splitter = LargeRuns(spark, engine, options, trace)
@@ -205,13 +208,8 @@ class _FileRounds:
 
     def __call__(self, tasks: Sequence[Task]) -> AuditRound:
         """Audit these slices."""
-        context = self._spark.sparkContext
-        keep_bytes = VIOLATIONS_KEPT_BYTES // len(tasks)
-        found: list[SliceResult] = (
-            context.parallelize(tasks, self._partitions(tasks))
-            .mapPartitions(partial(audit_from_files, files=self._trace, keep_bytes=keep_bytes))
-            .collect()
-        )
+        audit = partial(audit_from_files, keep_bytes=VIOLATIONS_KEPT_BYTES // len(tasks))
+        found: list[SliceResult] = self._run(audit, tasks).collect()
         left = {
             (slice_.run_id, slice_.low)
             for slice_ in found
@@ -234,44 +232,31 @@ class _FileRounds:
             frame.unpersist()
 
     def _violations(self, tasks: Sequence[Task]) -> DataFrame:
-        payloads = self._spark.sparkContext.parallelize(
-            tasks, self._partitions(tasks)
-        ).mapPartitions(partial(violations_from_files, files=self._trace))
-        packed = self._spark.createDataFrame(payloads, "payload binary")
-        frame = packed.mapInArrow(rows_of, VIOLATIONS_DDL).persist()
+        payloads = self._run(violations_from_files, tasks)
+        frame = unpacked_frame(self._spark, payloads, VIOLATIONS_DDL).persist()
         self._cached.append(frame)
         return frame
 
     def pairs(self, tasks: Sequence[Task]) -> DataFrame:
         """Return when participants first listed each other, for these discovery tasks."""
-        payloads = self._spark.sparkContext.parallelize(
-            tasks, self._partitions(tasks)
-        ).mapPartitions(partial(pairs_from_files, files=self._trace))
-        packed = self._spark.createDataFrame(payloads, "payload binary")
-        return packed.mapInArrow(rows_of, PAIRS_DDL)
+        return unpacked_frame(self._spark, self._run(pairs_from_files, tasks), PAIRS_DDL)
 
-    def _partitions(self, tasks: Sequence[Task]) -> int:
-        return min(len(tasks), _tasks(self._spark, self._events, EVENTS_PER_TASK))
+    def _run(self, function: Callable[..., Iterator[Any]], tasks: Sequence[Task]) -> Any:
+        """Return an RDD of a function's results for the tasks."""
+        count = min(len(tasks), _tasks(self._spark, self._events, EVENTS_PER_TASK))
+        spread = self._spark.sparkContext.parallelize(tasks, count)
+        return spread.mapPartitions(partial(function, files=self._trace))
 
 
 def _audit_in_one_task(
-    spark: SparkSession, trace: Files, groups: Sequence[RowGroup], options: AuditOptions
+    spark: SparkSession,
+    open_trace: Callable[[], TraceSource],
+    options: AuditOptions,
+    pairs: Callable[[], DataFrame],
 ) -> SparkAudit:
-    """Audit a small trace in one task."""
-    ((report, violations),) = (
-        spark.sparkContext.parallelize([None], 1)
-        .mapPartitions(partial(audit_whole, files=trace, options=options))
-        .collect()
-    )
-
-    def pairs() -> DataFrame:
-        plans = _plan(spark, trace, groups, options)
-        tasks = [task for plan in plans.values() for task in plan.share_tasks()]
-        if not tasks:
-            return spark.createDataFrame([], PAIRS_DDL)
-        return _FileRounds(spark, trace, sum(group.events for group in groups)).pairs(tasks)
-
-    return SparkAudit(report, lambda: violations_frame(spark, unpack(violations)), pairs)
+    task = spark.sparkContext.parallelize([open_trace], 1)
+    ((report, rows),) = task.map(partial(audit_opened, options=options)).collect()
+    return SparkAudit(report, lambda: violations_frame(spark, unpack(rows)), pairs)
 
 
 def _plan(

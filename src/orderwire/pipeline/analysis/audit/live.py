@@ -31,18 +31,15 @@ from orderwire.audit.streaming.audit import LiveRun
 from orderwire.base import NS_PER_S
 from orderwire.base.parsing import UNREADABLE
 from orderwire.base.tabular.locations import Location, locate, open_input, put, remove_folder
-from orderwire.pipeline.analysis.audit.tasks import pack, unpack
 from orderwire.pipeline.errors import PipelineError
+from orderwire.pipeline.log.arrays import pack, unpack
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.hadoop import hadoop_path
+from orderwire.pipeline.storage.parts import parquet_bytes
 from orderwire.trace.reader import read_record
 
 _POLL_SECONDS = 0.2
-_STEP_DDL = (
-    "run_id string, state string, finished boolean, left_behind boolean, silent array<int>,"
-    " late bigint, held bigint, violations binary"
-)
 _STEP = pa.schema(
     [
         ("run_id", pa.string()),
@@ -152,7 +149,11 @@ class LiveAudit:
         )
         # The key is RUN/PROCESS. All records of a run go to one task, in any order.
         run = F.expr("substring_index(cast(key as string), '/', 1)")
-        steps = messages.select("key", "value").repartition(run).mapInArrow(work, _STEP_DDL)
+        steps = (
+            messages.select("key", "value")
+            .repartition(run)
+            .mapInArrow(work, compat.spark_schema(_STEP))
+        )
         done = steps.toArrow()
         found = [unpack(payload) for payload in done.column("violations").to_pylist()]
         self.commit(AuditProgress(batch=batch, runs=before.runs | _progress_of(done)), found)
@@ -204,9 +205,7 @@ class LiveAudit:
         rows = merge(found)
         path = self.folder / "violations" / f"{batch}.parquet"
         if rows.num_rows:
-            sink = pa.BufferOutputStream()
-            pq.write_table(rows, sink)
-            put(path, sink.getvalue().to_pybytes(), sync=True)
+            put(path, parquet_bytes(rows), sync=True)
         else:
             path.unlink(missing_ok=True)
 

@@ -14,9 +14,9 @@ from orderwire.audit.logs.checks import LogChecks, Output, Row
 from orderwire.audit.logs.report import FindingTally, LogFinding, LogReport, log_report
 from orderwire.audit.logs.survey import TracedEvent, TraceSurvey, landmarks
 from orderwire.pipeline.log.arrow import COLUMNS, record_batches
-from orderwire.pipeline.log.client import ReadLimits
+from orderwire.pipeline.log.client import ReadLimits, answered_bounds
 from orderwire.pipeline.log.kafka_client import KafkaClient
-from orderwire.pipeline.log.offsets import OffsetRange, limit_size, refuse_unanswered
+from orderwire.pipeline.log.offsets import OffsetRange, limit_size
 from orderwire.records.records import PARTITION
 from orderwire.trace.errors import TraceError
 from orderwire.trace.log_progress import REASON
@@ -66,9 +66,7 @@ def audit_log(
     topics = sorted({stream.kafka_topic for stream in survey.streams.values()})
     settings = [("bootstrap.servers", brokers), *(client_config or {}).items()]
     with closing(KafkaClient(settings)) as client:
-        partitions = client.partitions(topics)
-        bounds = client.bounds(partitions)
-    refuse_unanswered(partitions, bounds)
+        bounds = answered_bounds(client, client.partitions(topics))
     starts = {at.topic: each.low for at, each in bounds.items() if at.partition == PARTITION}
     trimmed = {
         name: sum(it.low for at, it in bounds.items() if at.topic == name) for name in starts

@@ -19,6 +19,7 @@ from orderwire.base.tabular.locations import Location, S3Path
 from orderwire.pipeline.analysis.audit.replication_source import one_run
 from orderwire.pipeline.analysis.named_source import Named, NamedTopic, named_source
 from orderwire.pipeline.ingestion.topic_source import TopicSource
+from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake_files import read_parquet
 from orderwire.trace.errors import TraceError
@@ -41,10 +42,6 @@ _FINDINGS = pa.schema(
         ("missing", pa.list_(pa.string())),
     ]
 )
-_FINDINGS_DDL = (
-    "run_id string, topic string, partition int, invariant string, examined bigint,"
-    " promised boolean, sentences array<string>, missing array<string>"
-)
 _DDL = history_ddl().replace(" NOT NULL", "")
 _NULLABLE = pa.schema([field.with_nullable(True) for field in history_schema()])
 _ROWS_MAX = 512
@@ -58,7 +55,9 @@ def findings_of(frame: DataFrame) -> DataFrame:
         found = judge_rows(table)
         return pa.Table.from_pylist([msgspec.structs.asdict(each) for each in found], _FINDINGS)
 
-    return frame.groupBy(*PARTITION_COLUMNS).applyInArrow(check_rows, _FINDINGS_DDL)
+    return frame.groupBy(*PARTITION_COLUMNS).applyInArrow(
+        check_rows, compat.spark_schema(_FINDINGS)
+    )
 
 
 def report_of(findings: DataFrame) -> HistoryReport:

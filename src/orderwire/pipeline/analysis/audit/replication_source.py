@@ -1,6 +1,7 @@
 """Reads replication histories from files, a folder or a topic. Needs no Spark."""
 
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
 import pyarrow as pa
@@ -9,9 +10,9 @@ import pyarrow.compute as pc
 from orderwire.audit.replicated.history import history_files, read_history_file
 from orderwire.base.tabular.locations import S3Path
 from orderwire.pipeline.analysis.named_source import Named, NamedTopic, named_source
-from orderwire.pipeline.log.client import ReadLimits
+from orderwire.pipeline.log.client import ReadLimits, read_all
 from orderwire.pipeline.log.kafka_client import KafkaClient
-from orderwire.pipeline.log.offsets import OffsetRange
+from orderwire.pipeline.log.offsets import Watermarks
 from orderwire.trace.errors import TraceError
 from orderwire.trace.replication_schema import history_schema, is_history, read_history_record
 
@@ -29,17 +30,11 @@ def is_history_source(source: str | Named) -> bool:
 
 def _first_is_history(named: NamedTopic) -> bool:
     """Return whether the first record found in a topic is a replication history."""
-    client = KafkaClient(named.client)
-    try:
+    with closing(KafkaClient(named.client)) as client:
         bounds = client.bounds(client.partitions([named.topic]))
-        for place, marks in sorted(bounds.items()):
-            if marks.low < marks.high:
-                wanted = OffsetRange(place.topic, place.partition, marks.low, marks.low + 1)
-                for messages in client.read(wanted, ReadLimits()):
-                    for message in messages:
-                        return _is_record(message.value())
-    finally:
-        client.close()
+        firsts = {at: Watermarks(low, low + 1) for at, (low, high) in bounds.items() if low < high}
+        for _, message in read_all(client, firsts, ReadLimits()):
+            return _is_record(message.value())
     return False
 
 
@@ -53,17 +48,12 @@ def _is_record(value: bytes | None) -> bool:
 
 def _read_topic(named: NamedTopic) -> pa.Table:
     """All rows of a topic, in memory, without Spark.  Raises TraceError, PipelineError."""
-    client = KafkaClient(named.client)
     tables = []
-    try:
-        for place, marks in sorted(client.bounds(client.partitions([named.topic])).items()):
-            wanted = OffsetRange(place.topic, place.partition, marks.low, marks.high)
-            for messages in client.read(wanted, ReadLimits()):
-                for message in messages:
-                    value = pa.py_buffer(message.value() or b"")
-                    tables.append(read_history_record(value, f"{named.topic}@{message.offset()}"))
-    finally:
-        client.close()
+    with closing(KafkaClient(named.client)) as client:
+        bounds = client.bounds(client.partitions([named.topic]))
+        for _, message in read_all(client, bounds, ReadLimits()):
+            value = pa.py_buffer(message.value() or b"")
+            tables.append(read_history_record(value, f"{named.topic}@{message.offset()}"))
     if not tables:
         raise TraceError(f"topic {named} is empty")
     return pa.concat_tables(tables)

@@ -6,7 +6,7 @@ The caller decides how tasks run. A round runs a list of tasks and returns their
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import pyarrow as pa
 from msgspec.structs import replace
@@ -43,10 +43,14 @@ from orderwire.pipeline.analysis.audit.tasks import (
     SliceResult,
     Task,
     counts_table,
-    unpack,
+    rows_of,
 )
+from orderwire.pipeline.log.arrays import unpack
 from orderwire.trace.events import RunSettings
 from orderwire.trace.violation_schema import VIOLATIONS
+
+if TYPE_CHECKING:
+    from orderwire.pipeline.analysis.audit.splitting import LargeRuns
 
 PAIRS_DDL = (
     "run_id string, process int, boot_ns bigint, of int, of_boot_ns bigint, peer_id string, "
@@ -206,28 +210,12 @@ class SplitResult:
         return [counts, *({EXAMPLES_PART: rows} for rows in self.found.examples)]
 
 
-class RunSplitter(Protocol):
-    """Divides large runs among tasks by shuffles."""
-
-    def is_large(self, plan: AuditPlan) -> bool:
-        """Return whether a run is worth splitting."""
-        ...
-
-    def time_slices_suit(self, plan: AuditPlan) -> bool:
-        """Return whether a large run can do without shuffles."""
-        ...
-
-    def audit(self, plan: AuditPlan) -> SplitResult | None:
-        """Audit a run. Return None if it must be audited in one piece."""
-        ...
-
-
 def audit_in_rounds(
     spark: SparkSession,
     plans: Mapping[str, AuditPlan],
     options: AuditOptions,
     run: TaskExecutor,
-    splitter: RunSplitter | None = None,
+    splitter: "LargeRuns | None" = None,
 ) -> SparkAudit:
     """Audit each run in slices of time, or else split by shuffles, or else in one piece."""
     ordered = {name: plan for name, plan in plans.items() if not plan.alone}
@@ -331,6 +319,11 @@ def _allowing_for_truncation(
         return others.unionByName(violations_frame(others.sparkSession, merge([*revised.values()])))
 
     return SparkAudit(combine(runs), violations, lambda: found.pairs) if revised else found
+
+
+def unpacked_frame(spark: SparkSession, payloads: Any, columns: str) -> DataFrame:
+    """Return the rows of an RDD whose tuples each hold one packed table."""
+    return spark.createDataFrame(payloads, "payload binary").mapInArrow(rows_of, columns)
 
 
 def violations_frame(spark: SparkSession, table: pa.Table) -> DataFrame:

@@ -30,7 +30,7 @@ from orderwire.pipeline.analysis.audit.rounds import (
     round_of,
 )
 from orderwire.pipeline.analysis.audit.tasks import (
-    FOUND_DDL,
+    FOUND,
     VIOLATIONS_PART,
     SliceResult,
     Task,
@@ -56,7 +56,7 @@ class ShuffledRounds:
     def __call__(self, tasks: Sequence[Task]) -> AuditRound:
         """Audit these slices."""
         found = self._gathered(tasks).mapInArrow(
-            partial(audit_from_rows, tasks=dict(enumerate(tasks))), FOUND_DDL
+            partial(audit_from_rows, tasks=dict(enumerate(tasks))), compat.spark_schema(FOUND)
         )
         found = found.persist()
         self._cached.append(found)

@@ -24,14 +24,19 @@ from orderwire.audit.kernels.slices import EVENTS_TARGET
 from orderwire.audit.split.run import SPLIT_NEEDED, audit_split
 from orderwire.audit.split.tasks import VIOLATIONS_TABLE, Tables, UnsplittableError
 from orderwire.audit.split.timelines import EVENTS
-from orderwire.pipeline.analysis.audit.rounds import VIOLATIONS_DDL, AuditPlan, SplitResult
+from orderwire.pipeline.analysis.audit.rounds import (
+    VIOLATIONS_DDL,
+    AuditPlan,
+    SplitResult,
+    unpacked_frame,
+)
 from orderwire.pipeline.analysis.audit.spread import (
     BLOCK_ROWS,
     AuditEngine,
     SparkSpread,
     compressed,
 )
-from orderwire.pipeline.analysis.audit.tasks import Files, opened, rows_of
+from orderwire.pipeline.analysis.audit.tasks import Files, opened
 from orderwire.trace.schema import arrow_schema
 
 SLICES_MIN = 4
@@ -107,9 +112,7 @@ class LargeRuns:
 
     def _violations(self, spreads: Sequence[Any]) -> DataFrame:
         blocks = self._engine.context.union([it.packed(VIOLATIONS_TABLE) for it in spreads])
-        rows = blocks.map(lambda block: (block,))
-        frame = self._spark.createDataFrame(rows, "payload binary")
-        return frame.mapInArrow(rows_of, VIOLATIONS_DDL)
+        return unpacked_frame(self._spark, blocks.map(lambda block: (block,)), VIOLATIONS_DDL)
 
 
 def shares_of(groups: Sequence[RowGroup], count: int) -> list[list[RowGroup]]:

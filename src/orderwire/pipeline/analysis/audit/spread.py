@@ -12,6 +12,7 @@ from pyspark import RDD, AccumulatorParam, StorageLevel
 from pyspark.sql import SparkSession
 
 from orderwire.audit.split.tasks import Parcel, SummaryT, Tables, UnsplittableError
+from orderwire.pipeline.log.arrays import pack, unpack
 from orderwire.pipeline.spark.workers import run_partition
 
 BLOCK_ROWS = 250_000
@@ -101,27 +102,19 @@ class SparkSpread:
 
 def compressed(table: pa.Table) -> Iterator[bytes]:
     """Yield a table as at least one Arrow IPC stream."""
-    options = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
     for start in range(0, len(table) or 1, BLOCK_ROWS):
-        sink = pa.BufferOutputStream()
-        with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
-            writer.write_table(table.slice(start, BLOCK_ROWS).combine_chunks())
-        yield sink.getvalue().to_pybytes()
-
-
-def _unpack(block: bytes) -> pa.Table:
-    return pa.ipc.open_stream(block, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
+        yield pack(table.slice(start, BLOCK_ROWS).combine_chunks(), "lz4")
 
 
 def _named(name: str, block: bytes) -> Tables:
-    return {name: _unpack(block)}
+    return {name: unpack(block)}
 
 
 def _assembled(blocks: Iterable[Block]) -> Iterator[Tables]:
     parts: dict[str, list[pa.Table]] = {}
     for name, _, block in sorted(blocks, key=itemgetter(1)):
         if name is not None:
-            parts.setdefault(name, []).append(_unpack(block))
+            parts.setdefault(name, []).append(unpack(block))
     yield {name: pa.concat_tables(parts.pop(name)).combine_chunks() for name in list(parts)}
 
 

@@ -27,9 +27,9 @@ from orderwire.audit.kernels.lives import NO_LIVES, Lives, lined_up
 from orderwire.audit.kernels.slices import Slice, audit_slice
 from orderwire.audit.kernels.survey import SURVEYED, Survey, survey
 from orderwire.audit.report import AuditReport, examples_of
+from orderwire.pipeline.log.arrays import pack, unpack
 from orderwire.trace.events import RunSettings
 
-FOUND_DDL = "run_id string, low bigint, part string, payload binary"
 FOUND = pa.schema(
     [("run_id", pa.string()), ("low", pa.int64()), ("part", pa.string()), ("payload", pa.binary())]
 )
@@ -75,15 +75,6 @@ class SliceResult:
     run_id: str
     low: int
     parts: Mapping[str, bytes]
-
-
-def audit_whole(
-    parts: Iterable[object], files: Files, options: AuditOptions
-) -> Iterator[tuple[AuditReport, bytes]]:
-    """Audit a small trace in one piece, and yield its report and its packed violations."""
-    for _ in parts:
-        report, violations = audit(opened(files), options)
-        yield report, pack(violations)
 
 
 def audit_opened(
@@ -135,15 +126,21 @@ def audit_from_rows(
     batches: Iterable[pa.RecordBatch], tasks: Mapping[int, Task]
 ) -> Iterator[pa.RecordBatch]:
     """Audit the slices in these batches. The column `slice` has each event's task."""
-    held = [batch for batch in batches if batch.num_rows]
-    if not held:
-        return
-    table = pa.Table.from_batches(held)
-    numbers = table.column("slice").to_numpy()
-    for number in np.unique(numbers).tolist():
-        task = tasks[number]
-        events = table.filter(pa.array(numbers == number))
-        yield found_rows(task.piece.run_id, task.piece.low, _parts(_audit_task_rows(events, task)))
+    for task, events in _by_task(batches, tasks):
+        for part, table in _parts(_audit_task_rows(events, task)).items():
+            columns = [[task.piece.run_id], [task.piece.low], [part], [pack(table)]]
+            yield pa.record_batch(columns, schema=FOUND)
+
+
+def _by_task(
+    batches: Iterable[pa.RecordBatch], tasks: Mapping[int, Task]
+) -> Iterator[tuple[Task, pa.Table]]:
+    """Divide shuffled events by their column `slice`, which numbers the tasks."""
+    if held := [batch for batch in batches if batch.num_rows]:
+        table = pa.Table.from_batches(held)
+        numbers = table.column("slice").to_numpy()
+        for number in np.unique(numbers).tolist():
+            yield tasks[number], table.filter(pa.array(numbers == number))
 
 
 def pairs_from_files(tasks: Iterable[Task], files: Files) -> Iterator[tuple[bytes]]:
@@ -159,16 +156,9 @@ def pairs_from_rows(
     batches: Iterable[pa.RecordBatch], tasks: Mapping[int, Task]
 ) -> Iterator[pa.RecordBatch]:
     """Like `pairs_from_files`, from shuffled events. The column `slice` has each event's task."""
-    held = [batch for batch in batches if batch.num_rows]
-    if not held:
-        return
-    table = pa.Table.from_batches(held)
-    numbers = table.column("slice").to_numpy()
-    for number in np.unique(numbers).tolist():
-        facts = tasks[number].facts
-        assert facts is not None
-        events = lined_up(table.filter(pa.array(numbers == number)), tasks[number].lives)
-        yield from pairs_of_share(events, facts).to_batches()
+    for task, events in _by_task(batches, tasks):
+        assert task.facts is not None
+        yield from pairs_of_share(lined_up(events, task.lives), task.facts).to_batches()
 
 
 def rows_of(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -178,39 +168,11 @@ def rows_of(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
             yield from unpack(payload.as_buffer()).to_batches()
 
 
-def found_rows(run_id: str, low: int, parts: Mapping[str, pa.Table]) -> pa.RecordBatch:
-    """Return a slice's tables as rows."""
-    return pa.record_batch(
-        [
-            [run_id] * len(parts),
-            [low] * len(parts),
-            list(parts),
-            [pack(table) for table in parts.values()],
-        ],
-        schema=FOUND,
-    )
-
-
-def pack(table: pa.Table) -> bytes:
-    """Return a table as an Arrow IPC stream."""
-    sink = pa.BufferOutputStream()
-    with pa.ipc.new_stream(sink, table.schema) as writer:
-        writer.write_table(table)
-    packed: bytes = sink.getvalue().to_pybytes()
-    return packed
-
-
-def unpack(payload: pa.Buffer | bytes) -> pa.Table:
-    """Undo `pack`."""
-    with pa.ipc.open_stream(payload) as reader:
-        return reader.read_all()
-
-
 def _audited(task: Task, files: Files) -> dict[str, pa.Table]:
     source, run_id = opened(files), task.piece.run_id
     if task.extra is not None:
         rows, counts = extra_checks(source, run_id, task.settings, task.extra, task.lives)
-        return _extra_parts(rows, counts)
+        return _parts({"violations": rows, EXTRA_COUNTS_PART: counts_table(counts)})
     if task.share is not None:
         table = read_share(source, task.share, task.settings, NO_LIVES)
     elif task.group is not None:
@@ -243,10 +205,6 @@ def _parts(found: dict[str, pa.Table]) -> dict[str, pa.Table]:
         parts[VIOLATIONS_PART] = violations
         parts[EXAMPLES_PART] = examples_of(violations)
     return parts
-
-
-def _extra_parts(rows: pa.Table, counts: Mapping[str, int]) -> dict[str, pa.Table]:
-    return _parts({"violations": rows, EXTRA_COUNTS_PART: counts_table(counts)})
 
 
 def counts_table(counts: Mapping[str, int]) -> pa.Table:

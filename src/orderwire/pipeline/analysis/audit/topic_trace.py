@@ -1,14 +1,15 @@
 """A whole trace topic in the memory of one process or task."""
 
 from collections.abc import Iterator
+from contextlib import closing
 
 import pyarrow as pa
 
 from orderwire.audit.batch.source import TableSource
 from orderwire.pipeline.errors import PipelineError, UnknownTopicError
-from orderwire.pipeline.log.client import KafkaMessage, ReadLimits
+from orderwire.pipeline.log.client import KafkaMessage, ReadLimits, read_all
 from orderwire.pipeline.log.kafka_client import KafkaClient
-from orderwire.pipeline.log.offsets import OffsetRange, TopicPartition
+from orderwire.pipeline.log.offsets import TopicPartition
 from orderwire.trace.errors import TraceError
 from orderwire.trace.reader import read_record
 from orderwire.trace.schema import arrow_schema
@@ -16,11 +17,8 @@ from orderwire.trace.schema import arrow_schema
 
 def read_topic(topic: str, settings: list[tuple[str, str]]) -> TableSource:
     """Read all of a trace topic, as it is now, into memory."""
-    client = KafkaClient(settings)
-    try:
+    with closing(KafkaClient(settings)) as client:
         tables = [table for table in _records(client, topic) if table.num_rows]
-    finally:
-        client.close()
     origin = f"topic {topic}@{dict(settings)['bootstrap.servers']}"
     if not tables:
         raise TraceError(f"{origin} is empty")
@@ -35,11 +33,8 @@ def _records(client: KafkaClient, topic: str) -> Iterator[pa.Table]:
     unheard = [str(partition) for partition in partitions if partition not in bounds]
     if unheard:
         raise PipelineError(f"no leader is available for {', '.join(unheard)}; retry later")
-    for partition, marks in sorted(bounds.items()):
-        wanted = OffsetRange(partition.topic, partition.partition, marks.low, marks.high)
-        for messages in client.read(wanted, ReadLimits()):
-            for message in messages:
-                yield events_of(message, partition)
+    for partition, message in read_all(client, bounds, ReadLimits()):
+        yield events_of(message, partition)
 
 
 def events_of(message: KafkaMessage, partition: TopicPartition) -> pa.Table:

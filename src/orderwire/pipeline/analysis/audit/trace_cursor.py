@@ -13,8 +13,13 @@ from orderwire.pipeline.analysis.audit.topic_trace import events_of
 from orderwire.pipeline.errors import DataLossError, TopicChangedError, UnknownTopicError
 from orderwire.pipeline.log import anchors
 from orderwire.pipeline.log.anchors import Anchor
-from orderwire.pipeline.log.client import KafkaMessage, ReadLimits, TopicClient
-from orderwire.pipeline.log.offsets import Bounds, OffsetRange, TopicPartition, refuse_unanswered
+from orderwire.pipeline.log.client import (
+    KafkaMessage,
+    ReadLimits,
+    TopicClient,
+    answered_bounds,
+)
+from orderwire.pipeline.log.offsets import Bounds, OffsetRange, TopicPartition
 from orderwire.trace.errors import TraceError, TraceRecordError
 from orderwire.trace.schema import arrow_schema
 
@@ -62,8 +67,7 @@ def read_batch(client: TopicClient, cursor: TraceCursor, *, skip_bad: bool) -> T
     names = client.partitions([cursor.topic])
     if not names:
         raise UnknownTopicError(f"the broker has no topic {cursor.topic!r}; create it first")
-    bounds = client.bounds(names)
-    refuse_unanswered(names, bounds)
+    bounds = answered_bounds(client, names)
     if not cursor.offsets:
         lows = {name.partition: marks.low for name, marks in bounds.items()}
         cursor = replace(cursor, offsets=lows, deleted_records=sum(lows.values()))

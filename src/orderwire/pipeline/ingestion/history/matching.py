@@ -20,6 +20,7 @@ import pyarrow.parquet as pq
 from orderwire.base.tabular.locations import Location, open_output
 from orderwire.pipeline.decoding.formats.tags.columns import METADATA, SORT_ORDER, STORED
 from orderwire.pipeline.decoding.kinds import TIME
+from orderwire.pipeline.log.arrays import numbered
 from orderwire.pipeline.storage.parts import PartWriter, dataset
 
 READINGS = pa.schema(column for column in STORED if column.name not in METADATA.names)
@@ -175,13 +176,9 @@ def _ranks(**columns: np.ndarray) -> np.ndarray:
 
 def _counts(distinct: pa.Table, stored: pa.Table, keys: Sequence[str]) -> np.ndarray:
     """Return for each row of `distinct` the number of stored rows that match it."""
-    numbered = _numbered(distinct.select(keys))
-    matches = numbered.join(stored.select(keys), keys, join_type="inner", use_threads=False)
+    wanted = numbered(distinct.select(keys))
+    matches = wanted.join(stored.select(keys), keys, join_type="inner", use_threads=False)
     return np.bincount(matches["row"].to_numpy(), minlength=len(distinct))
-
-
-def _numbered(rows: pa.Table) -> pa.Table:
-    return rows.append_column("row", pa.array(np.arange(len(rows))))
 
 
 def _within(period: ImportPeriod) -> pc.Expression:
@@ -232,7 +229,7 @@ def _scan(files: Sequence[str], condition: pc.Expression) -> Iterator[pa.RecordB
 
 def _distinct(identities: pa.Table, keys: Sequence[str]) -> pa.Table:
     """Return each identity once, with the ascending indexes of its rows in `row_list`."""
-    groups = _numbered(identities).group_by(keys, use_threads=False)
+    groups = numbered(identities).group_by(keys, use_threads=False)
     return groups.aggregate([("row", "list")]).combine_chunks()
 
 

@@ -19,6 +19,7 @@ from orderwire.pipeline.account.subsets import takes_all
 from orderwire.pipeline.errors import BrokerUnavailableError, OptionError
 from orderwire.pipeline.ingestion.topic_source import TopicSource
 from orderwire.pipeline.log import names, offsets
+from orderwire.pipeline.log.client import answered_bounds
 from orderwire.pipeline.log.exclusion import Exclusion, Subset
 from orderwire.pipeline.log.kafka_client import REQUEST_SECONDS_MAX, KafkaClient
 from orderwire.pipeline.log.offsets import Bounds, OffsetRange, Offsets, TopicPartition, Watermarks
@@ -112,9 +113,7 @@ class StatusSurvey:
         self._job = job
         self._read_status()
         existing = self._select({where.topic for where in extents})
-        partitions = client.partitions(existing)
-        bounds = client.bounds(partitions)
-        offsets.refuse_unanswered(partitions, bounds)
+        bounds = answered_bounds(client, client.partitions(existing))
         self.ends = self._ends(bounds)
         self.compacted = client.compacted(existing)
         held = [OffsetRange(*where, *at) for where, at in bounds.items() if at.low < at.high]
@@ -200,8 +199,7 @@ class StatusSurvey:
         settings = self._job.source.native_settings() | {"isolation.level": "read_uncommitted"}
         with closing(KafkaClient(settings.items())) as client:
             client.topics()  # or it would look up the leaders one by one
-            uncommitted = client.bounds(bounds)
-            offsets.refuse_unanswered(bounds, uncommitted)
+            uncommitted = answered_bounds(client, bounds)
         # Records that have only been appended since `bounds` hide no acknowledged sample.
         stable = self._client.bounds(bounds)
         ends = {}

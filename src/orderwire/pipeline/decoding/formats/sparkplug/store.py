@@ -29,9 +29,9 @@ from orderwire.pipeline.decoding.formats.sparkplug.births import (
 )
 from orderwire.pipeline.decoding.formats.sparkplug.payloads import DATATYPES
 from orderwire.pipeline.errors import LakeError
-from orderwire.pipeline.log.client import ReadLimits, TopicClient
+from orderwire.pipeline.log.client import ReadLimits, TopicClient, answered_bounds
 from orderwire.pipeline.log.names import TopicCatalog
-from orderwire.pipeline.log.offsets import OffsetRange, refuse_unanswered
+from orderwire.pipeline.log.offsets import OffsetRange
 from orderwire.records.names import kafka_name, split_key, topic_name
 
 FOLDER = "_sparkplug"
@@ -95,8 +95,7 @@ def _update(
     """Add a Kafka topic's new records to the histories of their names; return if there are any."""
     if not (partitions := client.partitions([topic])):
         return False
-    bounds, topic_id = client.bounds(partitions), client.topic_ids([topic]).get(topic)
-    refuse_unanswered(partitions, bounds)
+    bounds, topic_id = answered_bounds(client, partitions), client.topic_ids([topic]).get(topic)
     known = position.ends if topic_id == position.topic_id else {}
     ends = {where.partition: marks.high for where, marks in bounds.items()}
     reread = any(_is_outdated(each, position) for each in histories.values())

@@ -32,6 +32,7 @@ from orderwire.pipeline.decoding.time_fields import (
     read_time,
     read_times,
 )
+from orderwire.pipeline.log.arrays import as_mask
 
 PAYLOAD_BYTES_MAX = 8_192
 _LAYOUTS_MAX = 1_024
@@ -84,8 +85,8 @@ class TagBulkReader:
         `zones` has the time zone of each payload, if that depends on its topic.
         """
         is_small = pc.less_equal(pc.binary_length(payloads), PAYLOAD_BYTES_MAX)
-        chosen = np.flatnonzero(wanted & _mask(is_small))
-        chosen = chosen[_mask(pc.match_substring_regex(_some(payloads, chosen), _TOKENS))]
+        chosen = np.flatnonzero(wanted & as_mask(is_small))
+        chosen = chosen[as_mask(pc.match_substring_regex(_some(payloads, chosen), _TOKENS))]
         if not len(chosen):
             return None
         layouts, tokens, counts = _cut(_some(payloads, chosen))
@@ -94,7 +95,7 @@ class TagBulkReader:
         tag_lists = known.take(layouts.indices)
         records = chosen.repeat(counts)
         if tag_lists.null_count:
-            is_kept = _mask(tag_lists.is_valid()).repeat(counts)
+            is_kept = as_mask(tag_lists.is_valid()).repeat(counts)
             tokens = tokens.filter(is_kept)
             records = records[is_kept]
         if not len(records):
@@ -104,7 +105,7 @@ class TagBulkReader:
         if present := self._settings.time_tags.keys() & known.values.to_pylist():
             is_kept = np.ones(len(records), bool)
             for tag in filter(present.__contains__, self._settings.time_tags):
-                rows = np.flatnonzero(_mask(pc.equal(tags, tag)) & (times_us[records] == MISSING))
+                rows = np.flatnonzero(as_mask(pc.equal(tags, tag)) & (times_us[records] == MISSING))
                 own = records[rows]
                 zone = self._settings.time_zone if zones is None else zones[own]
                 times_us[own] = self._times(tag, tokens.take(rows), zone, recorded_us[own], notes)
@@ -134,7 +135,7 @@ class TagBulkReader:
         texts = pc.ascii_trim(tokens, '"')
         unit = self._settings.unit_of(name)
         times_us = read_times(texts, zones, unit, recorded_us)
-        is_stated = ~_mask(pc.is_in(tokens, pa.array(["null", '""'])))
+        is_stated = ~as_mask(pc.is_in(tokens, pa.array(["null", '""'])))
         for row in np.flatnonzero(is_stated & (times_us == MISSING)).tolist():
             text = str(documents.parse(tokens[row].as_py()))
             zone = zones if isinstance(zones, str) else str(zones[row])
@@ -153,8 +154,8 @@ class TagBulkReader:
         is_other = np.isnan(numbers)
         others = tokens.filter(is_other).dictionary_encode()
         distinct = others.dictionary
-        needs_parsing = ~_mask(pc.starts_with(distinct, '"'))
-        needs_parsing |= _mask(pc.match_substring_regex(distinct, _NEEDS_PARSING))
+        needs_parsing = ~as_mask(pc.starts_with(distinct, '"'))
+        needs_parsing |= as_mask(pc.match_substring_regex(distinct, _NEEDS_PARSING))
         parsed = [
             number_and_text(documents.parse(each), comma=self._settings.decimal_comma)
             for each in distinct.filter(needs_parsing).to_pylist()
@@ -231,7 +232,7 @@ def _exact_numbers(numerals: pa.Array) -> np.ndarray:
         shortest = pc.split_pattern(pa.array([printed]), ",").values
         # Both spell the same double, so trimming cannot make different numbers equal.
         trimmed = (pc.ascii_rtrim(each, "0.") for each in (shortest, numerals.take(long)))
-        is_exact[long] = _mask(pc.equal(*trimmed))
+        is_exact[long] = as_mask(pc.equal(*trimmed))
     exact: np.ndarray = np.where(is_exact, numbers, np.nan)
     return exact
 
@@ -242,8 +243,3 @@ def _some(values: pa.Array, rows: np.ndarray) -> pa.Array:
 
 def _offsets(texts: pa.Array) -> np.ndarray:
     return np.frombuffer(texts.buffers()[1], np.int32, len(texts) + 1, 4 * texts.offset)
-
-
-def _mask(flags: pa.Array) -> np.ndarray:
-    mask: np.ndarray = (flags.fill_null(False) if flags.null_count else flags).to_numpy(False)
-    return mask

@@ -36,9 +36,16 @@ from orderwire.pipeline.ingestion.typed.debezium.history import (
 )
 from orderwire.pipeline.ingestion.typed.rewrites import Rewrite, Rewritten, StoredFile
 from orderwire.pipeline.ingestion.typed.task import DEAD_LETTERS
+from orderwire.pipeline.log.arrays import numbered
 from orderwire.pipeline.log.arrow import sliced
 from orderwire.pipeline.storage.encodings import COMPRESSION
-from orderwire.pipeline.storage.parts import PartitionWriter, PartWriter, dataset, file_batches
+from orderwire.pipeline.storage.parts import (
+    PartitionWriter,
+    PartWriter,
+    dataset,
+    file_batches,
+    parquet_bytes,
+)
 
 SMALL_BYTES = 256
 """A smaller array is taken to be stored in its row, so that every update logs it."""
@@ -169,10 +176,8 @@ class Fill:
             rows = rows.append_column(column.name, pa.chunked_array(pieces, column.type))
         newest = max(move.timestamp_ms for move in moves)
         for part in sliced(rows):
-            content = pa.BufferOutputStream()
-            pq.write_table(part.combine_chunks(), content, compression=COMPRESSION)
             file = self.saved_folder / f"{newest}_{uuid.uuid4().hex}.parquet"
-            put(file, content.getvalue().to_pybytes(), sync=True)
+            put(file, parquet_bytes(part.combine_chunks(), compression=COMPRESSION), sync=True)
 
 
 @dataclass(frozen=True)
@@ -185,7 +190,7 @@ class Complete(Rewrite):
         """Rewrite those of these files in which a row gains a value."""
         writer, report = PartitionWriter(self.folder, self.partition_by), Rewritten()
         for file in files:
-            rows = _numbered(dataset([file[0]], _SAVED).to_table([INEXACT.name]))
+            rows = numbered(dataset([file[0]], _SAVED).to_table([INEXACT.name]))
             waiting = _tuples(rows.filter(_marked(rows, MOVED)))
             versions = [RowVersion(file[0], row, dict(marks)) for marks, row in waiting]
             plan = _plan(versions, RowHistory(_saved_rows(self.saved, versions)), MOVED)
@@ -200,15 +205,11 @@ class Complete(Rewrite):
         return report
 
 
-def _numbered(rows: pa.Table) -> pa.Table:
-    return rows.append_column("row", [np.arange(len(rows))])
-
-
 def _index(file: StoredFile, schema: pa.Schema) -> pa.Table:
     """Return the metadata of a file's rows, with their numbers in `row` and identities in `key`."""
     rows = dataset([file[0]], schema, dict([file])).to_table(_INDEX)
     key = pc.coalesce(*(rows[name].cast(pa.large_binary()) for name in (KEY_JSON.name, "_key")))
-    return _numbered(rows.append_column("key", key))
+    return numbered(rows.append_column("key", key))
 
 
 def _marked(rows: pa.Table, prefix: str) -> np.ndarray:
@@ -235,7 +236,7 @@ def _saved_rows(files: Sequence[str], versions: Iterable[RowVersion]) -> dict[st
     while wanted:
         marks, wanted = pa.array(wanted), set()
         for file in files:
-            rows = _numbered(dataset([file], _SAVED).to_table())
+            rows = numbered(dataset([file], _SAVED).to_table())
             for move, own, row in _tuples(rows.filter(pc.is_in(rows["_key"], marks))):
                 found.setdefault(move, RowVersion(file, row, dict(own)))
                 wanted |= {mark for _, mark in own if mark.startswith(MOVED)} - seen
