@@ -40,8 +40,8 @@ def decode(tmp_path):
             for place in ("key", "value")
         }
         plain = DecodeTask(
-            (), declared, 1, tmp_path, tmp_path / "dead", upsert=True, schemas=schemas,
-            value_framing="confluent" if avro else "",
+            declared, batch=1, folder=tmp_path, dead_letter_folder=tmp_path / "dead", upsert=True,
+            schemas=schemas, value_framing="confluent" if avro else "",
         )  # fmt: skip
         task = Mirror(None).task(plain)
         done = task(Listed(records))

@@ -52,7 +52,7 @@ class Table:
     def add(self, topic, *payloads):
         """Return for each payload whether the columns hold all of it. Otherwise `_raw` must."""
         texts = [json.dumps(each).encode() for each in payloads]
-        maker = RowMaker(Decoding((), self.kind, shared=True))
+        maker = RowMaker(Decoding(self.kind, shared=True))
         (self.rows,) = maker.decode(batch_of(topic, texts))
         self.kind, raw = kinds.settled(maker.decoder.kind), self.rows["_raw"].to_pylist()
         assert all(kept in (None, text) for kept, text in zip(raw, texts, strict=True))

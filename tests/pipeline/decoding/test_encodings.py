@@ -69,11 +69,10 @@ def decode(tmp_path, registry):
         with closing(SchemaSources({}, *(arguments or [registry.url]), **options)) as sources:
             keys = sources.key_framing("orders", upsert=False)
             task = DecodeTask(
-                (),
                 kind,
-                0,
-                tmp_path,
-                tmp_path,
+                batch=0,
+                folder=tmp_path,
+                dead_letter_folder=tmp_path,
                 value_framing=sources.value_framing,
                 key_framing=keys,
             )

@@ -11,6 +11,7 @@ from pyspark.sql import types
 from orderwire.pipeline.decoding.declarations import declared_kind
 from orderwire.pipeline.decoding.decoder import RecordDecoder
 from orderwire.pipeline.decoding.kinds import EMPTY, as_inferred, from_arrow
+from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.errors import OptionError
 
 FRAME = b"\0\0\0\0\7"
@@ -32,7 +33,8 @@ def decode(values, kind=EMPTY, **options):
 
 def declared(epoch_unit=None, base64_decimals=False, **fields):
     schema = types.StructType([types.StructField(*field) for field in fields.items()])
-    return declared_kind(schema, epoch_unit, base64_decimals=base64_decimals)
+    options = PayloadOptions(schema=schema, epoch_unit=epoch_unit, base64_decimals=base64_decimals)
+    return declared_kind(options)
 
 
 @pytest.mark.parametrize(

@@ -95,7 +95,12 @@ class Plant:
         topic = self.topic(kind)
         contexts = Sparkplug.read_contexts(self.client, self.folder, [topic], ())
         task = DecodeTask(
-            (), EMPTY, 0, self.folder, self.folder, format=Sparkplug, contexts=contexts
+            EMPTY,
+            batch=0,
+            folder=self.folder,
+            dead_letter_folder=self.folder,
+            format=Sparkplug,
+            contexts=contexts,
         )
         messages = self.client.logs[TopicPartition(topic, 0)]
         done = task(Batches(record_batches(topic, 0, messages, RECORD)))

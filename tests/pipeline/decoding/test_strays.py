@@ -153,7 +153,8 @@ def landed(folder, batches):
     with closing(SchemaSources({})) as sources:
         for parts in batches:
             landing = Landing(inline_spark(), Lake(folder), "t", sources)
-            steps = landing.infer(DecodeTask((), kind, 0, folder, folder), parts)
+            task = DecodeTask(kind, batch=0, folder=folder, dead_letter_folder=folder)
+            steps = landing.infer(task, parts)
             kind, reports = run_alone(landing.spark, steps)
             columns = pa.schema(kinds.arrow_fields(kind))
             kind = kinds.as_inferred(kinds.from_arrow(pa.struct(columns)))

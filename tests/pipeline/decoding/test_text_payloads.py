@@ -100,7 +100,10 @@ def test_a_cleared_retained_message_is_a_tombstone(tmp_path, upsert, tombstones)
         {"offset": offset, "key": b"k", "value": value, "headers": headers}
         for offset, (value, headers) in enumerate([(b"", via), (b"", None), (b"1", via)])
     ]
-    done = DecodeTask((), kinds.EMPTY, 0, tmp_path, tmp_path, upsert=upsert)(Batch(records))
+    task = DecodeTask(
+        kinds.EMPTY, upsert=upsert, batch=0, folder=tmp_path, dead_letter_folder=tmp_path
+    )
+    done = task(Batch(records))
     rows = ds.dataset([str(tmp_path / name) for name in done.files]).to_table().to_pylist()
     assert [row["_offset"] for row in rows if row["_tombstone"]] == tombstones
     assert sum(done.dead_letters.values()) == 2 - len(tombstones)

@@ -77,7 +77,7 @@ def decode(payloads, kind, recorded=RECORDED, **options):
     """Return the rows of one batch, and the notes about their times."""
     record = {"topic": "t", "partition": 0, "timestamp_ms": int(recorded.timestamp() * 1000)}
     records = [record | {"offset": n, "value": each} for n, each in enumerate(payloads)]
-    maker = RowMaker(Decoding(client=(), kind=kind, **options))
+    maker = RowMaker(Decoding(kind=kind, **options))
     (rows,) = maker.decode(pa.RecordBatch.from_pylist(records, RECORD))
     notes = maker.notes
     ours = (NoteKind.NO_TIME, NoteKind.WRONG_TIME, NoteKind.UNSURE_TIME)

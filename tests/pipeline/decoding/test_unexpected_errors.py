@@ -26,7 +26,7 @@ def batch(payloads, key=b"plant/boiler"):
 def decode(records, payload_format=BySchema, **options):
     """Return the maker, the rows, and the reasons by offset."""
     kind, extra = payload_format.with_defaults(kinds.EMPTY), payload_format.extra_columns
-    maker = rows.RowMaker(Decoding((), kind, format=payload_format, extra=extra, **options))
+    maker = rows.RowMaker(Decoding(kind, format=payload_format, extra=extra, **options))
     found, reasons = [], {}
     for piece in maker.decode(records):
         if isinstance(piece, RefusedRecords):

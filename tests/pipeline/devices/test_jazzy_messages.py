@@ -81,7 +81,7 @@ def test_every_definition_has_its_hash_and_gives_rows(installed, files):
         common = {"topic": "t", "partition": 0, "offset": 0, "timestamp_ms": 1, "headers": headers}
         records = [common | {"value": payload + b"\xff" * 9} for payload, _ in samples]
         batch = pa.RecordBatch.from_pylist(records, RECORD)
-        maker = RowMaker(Decoding((), kinds.EMPTY, schemas=sources.known))
+        maker = RowMaker(Decoding(kinds.EMPTY, schemas=sources.known))
         maker.decode(batch)
         sources.look_up(maker.grouper.missing)
         maker.grouper.missing.clear()

@@ -14,6 +14,7 @@ from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.ingestion.typed import landing
 from orderwire.pipeline.ingestion.typed.target import TargetTable
 from orderwire.pipeline.ingestion.typed.task import DecodeTask
+from orderwire.pipeline.spark.steps import run_alone
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.lake_files import reported_files, reset_folder
 from orderwire.pipeline.storage.parts import PartWriter
@@ -56,13 +57,13 @@ class Table:
             self.offset += 1
             reset_folder(folder := self.lake.batch_folder("t", "test", self.offset))
             task = DecodeTask(
-                (), kinds.declared_part(kind) if declared_only else kind, 0, folder,
-                self.lake.root / "dead", declared_only=declared_only,
+                kinds.declared_part(kind) if declared_only else kind, batch=0, folder=folder,
+                dead_letter_folder=self.lake.root / "dead", declared_only=declared_only,
                 value_framing=opened.value_framing,
                 key_framing=opened.key_framing("orders", upsert=upsert),
             )  # fmt: skip
             while True:
-                kind, done = run.decode(task, parts)
+                kind, done = run_alone(run.spark, run.decoding(task, parts))
                 if not (inexact := run.prepare(task.schema(kind), kind)):
                     break
                 task = replace(task, kind=evolution.loosened(kind, inexact))

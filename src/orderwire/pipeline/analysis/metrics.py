@@ -225,18 +225,11 @@ def with_quantiles(windows: DataFrame) -> DataFrame:
     return windows
 
 
-def run_waiting(events: DataFrame) -> DataFrame:
+def run_waiting(events: DataFrame) -> dict[str, WaitingTime]:
     """Return a row per run with its deliveries' forced and avoidable waiting times."""
-    columns = list(dict.fromkeys((*NEEDED, "detail")))
-    return (
-        events.select(*columns)
-        .groupBy("run_id")
-        .applyInArrow(
-            measure_waiting,
-            "run_id string, deliveries bigint, forced_mean double, forced_max bigint, "
-            "avoidable_mean double, avoidable_max bigint, premature bigint",
-        )
-    )
+    runs = events.select(*dict.fromkeys((*NEEDED, "detail"))).groupBy("run_id")
+    rows = runs.applyInArrow(measure_waiting, "run_id string, waiting binary").collect()
+    return {row.run_id: msgspec.json.decode(row.waiting, type=WaitingTime) for row in rows}
 
 
 def measure_waiting(table: pa.Table) -> pa.Table:
@@ -251,19 +244,15 @@ def measure_waiting(table: pa.Table) -> pa.Table:
     found = waits(columns, match(columns, settings.members), settings)
     avoidable = np.maximum(found.avoidable, 0)
     count = len(found.rows)
-    return pa.Table.from_pylist(
-        [
-            {
-                "run_id": run_id,
-                "deliveries": count,
-                "forced_mean": float(found.forced.mean()) if count else 0.0,
-                "forced_max": int(found.forced.max(initial=0)),
-                "avoidable_mean": float(avoidable.mean()) if count else 0.0,
-                "avoidable_max": int(avoidable.max(initial=0)),
-                "premature": int(np.count_nonzero(found.avoidable < 0)),
-            }
-        ]
+    waiting = WaitingTime(
+        deliveries=count,
+        forced_mean_ms=_ms(found.forced.mean(), _NS_PER_MS) if count else 0.0,
+        forced_max_ms=_ms(found.forced.max(initial=0), _NS_PER_MS),
+        avoidable_mean_ms=_ms(avoidable.mean(), _NS_PER_MS) if count else 0.0,
+        avoidable_max_ms=_ms(avoidable.max(initial=0), _NS_PER_MS),
+        premature=int(np.count_nonzero(found.avoidable < 0)),
     )
+    return pa.table({"run_id": [run_id], "waiting": [msgspec.json.encode(waiting)]})
 
 
 def _measure(
@@ -293,7 +282,7 @@ def _measure(
     windows: dict[str, list[MetricsWindow]] = {run_id: [] for run_id in of_run}
     for row in window_totals(steps, window_ns).orderBy("window_start_ns").collect():
         windows[row.run_id].append(_window(row))
-    waited = {row.run_id: _waiting(row) for row in run_waiting(events).collect()} if waiting else {}
+    waited = run_waiting(events) if waiting else {}
     return [
         RunMetrics(
             run_id=run_id,
@@ -355,31 +344,13 @@ def _spread(row: Row, name: str) -> DurationSpread | None:
 
 
 def _window(row: Row) -> MetricsWindow:
+    counts = ("messages", "copies", "control_bytes", "payload_bytes", "delivered", *DROPS)
     return MetricsWindow(
         start_ns=row.window_start_ns,
-        messages=row.messages,
-        copies=row.copies,
-        control_bytes=row.control_bytes,
-        payload_bytes=row.payload_bytes,
-        delivered=row.delivered,
-        late=row.late,
-        expired=row.expired,
-        overtaken=row.overtaken,
+        **{name: row[name] for name in counts},
         delay_p50_ms=None if row.delay_p50_us is None else _ms(row.delay_p50_us, _US_PER_MS),
         delay_p99_ms=None if row.delay_p99_us is None else _ms(row.delay_p99_us, _US_PER_MS),
         sketch=bytes(row.sketch) if row.delays and row.sketch else None,
-    )
-
-
-def _waiting(row: Row) -> WaitingTime:
-    ms = partial(_ms, per=_NS_PER_MS)
-    return WaitingTime(
-        deliveries=row.deliveries,
-        forced_mean_ms=ms(row.forced_mean),
-        forced_max_ms=ms(row.forced_max),
-        avoidable_mean_ms=ms(row.avoidable_mean),
-        avoidable_max_ms=ms(row.avoidable_max),
-        premature=row.premature,
     )
 
 

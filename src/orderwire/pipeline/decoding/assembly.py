@@ -40,18 +40,7 @@ def schema_sources(options: PayloadOptions, client: Mapping[str, str]) -> Schema
 
 def declarations(options: PayloadOptions) -> Kind:
     """Return the declared fields, and how their values are written. Raises OptionError."""
-    declared = declared_kind(
-        options.schema,
-        options.epoch_unit,
-        base64_decimals=options.base64_decimals,
-        decimal_comma=options.decimal_comma,
-        charset=options.charset,
-        time_zone=options.time_zone,
-        bad_fields=options.bad_fields,
-        time_field=options.time_field,
-        is_schemaless=FORMATS[options.payload_format].is_schemaless,
-    )
-    return format_of(options).with_options(declared, options)
+    return format_of(options).with_options(declared_kind(options), options)
 
 
 def initial_kind(options: PayloadOptions, known: Kind) -> Kind:
@@ -79,5 +68,5 @@ def configured(plain: _Decoding, options: PayloadOptions, sources: SchemaSources
 def without_table(options: PayloadOptions, sources: SchemaSources) -> Decoding:
     """Return a decoding that starts from the declared fields only. Raises OptionError."""
     kind = initial_kind(options, kinds.declare(kinds.EMPTY, declarations(options)))
-    plain = Decoding((), kind, key_framing=sources.key_framing("", upsert=False))
+    plain = Decoding(kind, key_framing=sources.key_framing("", upsert=False))
     return configured(plain, options, sources)

@@ -2,7 +2,7 @@
 
 import codecs
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -12,7 +12,9 @@ from pyspark.sql.types import StructType
 
 from orderwire.base.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import kinds
+from orderwire.pipeline.decoding.formats import FORMATS
 from orderwire.pipeline.decoding.kinds import BASE64, Kind, Notation
+from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.time_zones import checked_zones
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.spark import compat
@@ -20,32 +22,23 @@ from orderwire.pipeline.spark import compat
 _LOG = logging.getLogger(__name__)
 
 
-def declared_kind(
-    schema: StructType | str | None,
-    epoch_unit: Mapping[str, str] | str | None = None,
-    *,
-    base64_decimals: bool = False,
-    decimal_comma: bool = False,
-    charset: str | None = None,
-    time_zone: Iterable[str] | str | None = None,
-    bad_fields: str | None = None,
-    time_field: Iterable[str] | str = (),
-    is_schemaless: bool = False,
-) -> Kind:
+def declared_kind(options: PayloadOptions) -> Kind:
     """Translate the options that all formats share. Raises OptionError."""
-    kind = kinds.as_declared(_parsed(schema))
+    is_schemaless = FORMATS[options.payload_format].is_schemaless
+    kind = kinds.as_declared(_parsed(options.schema))
+    epoch_unit = options.epoch_unit
     units = {"": epoch_unit} if isinstance(epoch_unit, str) else epoch_unit or {}
     for path, unit in sorted(units.items()):  # the default first
         if unit not in EPOCH_MICROSECONDS:
             raise OptionError(f"epoch unit {unit!r}; expected {', '.join(EPOCH_MICROSECONDS)}")
         if not is_schemaless:
             kind = _with_setting(kind, sorted(kinds.TEMPORAL), path, repr(unit), encoding=unit)
-    if base64_decimals:
+    if options.base64_decimals:
         kind = _with_setting(kind, ("decimal",), only="", what=repr(BASE64), encoding=BASE64)
-    time_fields = _time_fields(time_field)
-    if decimal_comma and not is_schemaless:
+    time_fields = _time_fields(options.time_field)
+    if options.decimal_comma and not is_schemaless:
         kind = _with_setting(kind, kinds.NUMBERS, only="", what="decimal commas", comma=True)
-    zone, topic_zones = checked_zones(time_zone)
+    zone, topic_zones = checked_zones(options.time_zone)
     if zone or topic_zones:
         try:
             what = f"times in {zone or topic_zones[0]}"
@@ -53,13 +46,14 @@ def declared_kind(
         except OptionError as error:
             if not any(time_fields) and not is_schemaless:
                 raise OptionError(f"{error}, or name one with --time-field") from None
-    if bad_fields not in (None, "reject", "null"):
-        raise OptionError(f"bad_fields={bad_fields!r}; expected 'reject' or 'null'")
-    notation = Notation("" if charset is None else charset_name(charset), bad_fields or "")
+    if options.bad_fields not in (None, "reject", "null"):
+        raise OptionError(f"bad_fields={options.bad_fields!r}; expected 'reject' or 'null'")
+    charset = "" if options.charset is None else charset_name(options.charset)
+    notation = Notation(charset, options.bad_fields or "")
     notation = replace(notation, time_fields=time_fields, time_zone=zone, topic_zones=topic_zones)
     if is_schemaless:
         epoch_units = tuple(sorted(units.items()))
-        notation = replace(notation, epoch_units=epoch_units, decimal_comma=decimal_comma)
+        notation = replace(notation, epoch_units=epoch_units, decimal_comma=options.decimal_comma)
     return kind if notation == Notation() else replace(kind, notation=notation)
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from orderwire.base.timestamps import EPOCH_MICROSECONDS
 from orderwire.pipeline.decoding import column_limit, kinds, versions
-from orderwire.pipeline.decoding.kinds import INTEGERS, TEMPORAL, UNKNOWN, Kind
+from orderwire.pipeline.decoding.kinds import INTEGERS, TEMPORAL, UNKNOWN, Kind, field_kind
 
 UNWRAPPED = Kind("json", union=True)
 """The JSON text of a union's value, without the name of its branch."""
@@ -90,7 +90,7 @@ def _adapted(stored: Kind, written: Kind) -> Kind:
         return replace(stored, element=_adapted(stored.element, written.element))
     if stored.fields:
         fields = {
-            name: (column, _adapted(kind, _field(written, name)))
+            name: (column, _adapted(kind, field_kind(written, name)))
             for name, (column, kind) in stored.fields.items()
         }
         return replace(stored, fields=fields)
@@ -179,13 +179,9 @@ def aligned(written: Kind, stored: Kind) -> Kind:
 
 def _aligned(fields: Iterable[tuple[str, Kind]], stored: Kind) -> dict[str, tuple[str, Kind]]:
     return {
-        name: (stored.fields.get(name, (name,))[0], aligned(kind, _field(stored, name)))
+        name: (stored.fields.get(name, (name,))[0], aligned(kind, field_kind(stored, name)))
         for name, kind in fields
     }
-
-
-def _field(struct: Kind, name: str) -> Kind:
-    return struct.fields.get(name, ("", UNKNOWN))[1]
 
 
 def is_union(stored: Kind, other: Kind) -> bool:
@@ -265,7 +261,7 @@ def annotated(stored: Kind, known: Kind) -> Kind:
     if stored.name != known.name or stored.union > known.union:
         return stored
     fields = {
-        name: (column, annotated(kind, _field(known, name)))
+        name: (column, annotated(kind, field_kind(known, name)))
         for name, (column, kind) in stored.fields.items()
     }
     return replace(
@@ -289,4 +285,4 @@ def rescaled(old: Kind, new: Kind, path: tuple[str, ...] = ()) -> Iterator[tuple
     elif old.element and new.element:
         yield from rescaled(old.element, new.element, path)
     for name, (column, kind) in old.fields.items():
-        yield from rescaled(kind, _field(new, name), (*path, column))
+        yield from rescaled(kind, field_kind(new, name), (*path, column))

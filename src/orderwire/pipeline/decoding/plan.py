@@ -24,7 +24,6 @@ from orderwire.records.schemas import Schema
 class Decoding:
     """How records become rows, in a table or in a DataFrame."""
 
-    client: tuple[tuple[str, str], ...]
     kind: Kind
     declared_only: bool = False
     partition_by: tuple[str, ...] = ()

@@ -43,7 +43,6 @@ class RowMaker:
             shared=decoding.shared,
         )
         self.kinds = [decoding.kind]
-        self.declared = False
         self._notes = Notes()
 
     def sliced(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -108,7 +107,6 @@ class RowMaker:
             if decoded is None:
                 return []
             rows = self.rows(decoded)
-        self.declared |= decoded.has_schema
         self._notes += decoded.notes
         if self.decoder.kind is not self.kinds[-1]:
             self.kinds.append(self.decoder.kind)

@@ -10,8 +10,9 @@ from orderwire.base.tabular.locations import Location, files_under, put, remove_
 from orderwire.pipeline.storage import checkpoints
 from orderwire.pipeline.storage.delta_log import log_file
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.pipeline.storage.objects import delete_files
 from orderwire.pipeline.storage.parts import parquet_bytes
-from orderwire.pipeline.storage.retention import LogListing, delete
+from orderwire.pipeline.storage.retention import LogListing
 from orderwire.pipeline.storage.snapshot import Snapshot
 
 APPLICATION = "erase"
@@ -26,8 +27,8 @@ def discard(lake: Lake, name: str, applications: Collection[str]) -> None:
     checkpoints.checkpoint(before.root, version)
     _trim_checkpoint(before.root, version, applications)
     table = lake.existing(name, version)
-    delete(LogListing(table).before(version))
-    delete((table.root / "_delta_log").glob(".*.tmp*"))
+    delete_files(LogListing(table).before(version))
+    delete_files(list((table.root / "_delta_log").glob(".*.tmp*")))
     _delete_unused(table)
 
 
@@ -67,7 +68,7 @@ def _delete_unused(table: Snapshot) -> None:
         is_data = file.suffix == ".parquet" and (not top.startswith("_") or "=" in top)
         if is_data and str(file) not in table.files:
             unused.append(file)
-    delete(unused)
+    delete_files(unused)
     _delete_empty_partitions(table.root, list(table.files))
 
 

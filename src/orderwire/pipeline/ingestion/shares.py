@@ -6,12 +6,11 @@ import pyarrow as pa
 
 from orderwire.base.files import make_directories
 from orderwire.base.tabular.locations import Location
-from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.log.exclusion import RecordFilter
 from orderwire.pipeline.log.shares import Share
 from orderwire.pipeline.sequences.arrivals import Parcel
 from orderwire.pipeline.sequences.numbering import Collector
-from orderwire.pipeline.storage.lake_files import NOT_SHARED
+from orderwire.pipeline.storage.lake_files import check_shared
 from orderwire.pipeline.storage.parts import PartWriter
 from orderwire.pipeline.storage.tables import TABLES
 
@@ -26,8 +25,7 @@ def copy_records(
     folder: Location, kept: RecordFilter, share: Share
 ) -> tuple[dict[str, int], list[Parcel]]:
     """Write records as rows of `raw_messages`. Return the rows per file, and their numbers."""
-    if isinstance(folder, Path) and not folder.is_dir():
-        raise LakeError(f"an executor cannot see {folder}. {NOT_SHARED}")
+    check_shared(folder)
     writer = PartWriter(folder)
     arrivals = Collector()
     for records in share.read(TABLES["raw_messages"].schema):

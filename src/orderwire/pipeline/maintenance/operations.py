@@ -25,11 +25,11 @@ from orderwire.pipeline.maintenance.repair import correct_all
 from orderwire.pipeline.storage import retention
 from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import FILES_LOCK_SECONDS, Lake
+from orderwire.pipeline.storage.objects import delete_files
 from orderwire.pipeline.storage.retention import (
     CLOCK_SLACK_S,
     LogListing,
     Retention,
-    delete,
     time_before,
 )
 from orderwire.pipeline.storage.snapshot import Snapshot
@@ -303,7 +303,7 @@ def remove_expired(lake: Lake, name: str, kept: Retention, *, dry_run: bool = Fa
 
         log_files = log.expired(min(oldest, log.version_at(time_before(kept.log_seconds))))
         if not dry_run:
-            delete(files | records)
+            delete_files(files | records)
             remaining = chain(recent, table.files, map(str, stored.keys() - files))
             used = {path.rpartition("/")[0] for path in remaining}
             # The newest folder keeps batch numbers unique if the log loses them.
@@ -311,7 +311,7 @@ def remove_expired(lake: Lake, name: str, kept: Retention, *, dry_run: bool = Fa
             for folder in chain(earlier, {file.parent for file in indexes}):
                 if str(folder) not in used:
                     remove_folder(folder)
-            delete(log_files)  # last, because they name the files to delete
+            delete_files(log_files)  # last, because they name the files to delete
     size = sum(stored[file].size for file in files)
     return Vacuumed(len(files), size, len(records), len(log_files))
 

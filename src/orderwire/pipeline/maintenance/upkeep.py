@@ -33,6 +33,7 @@ from orderwire.pipeline.storage import retention
 from orderwire.pipeline.storage.commits import CHECKPOINT_INTERVAL
 from orderwire.pipeline.storage.concurrency import TABLES_AT_ONCE, concurrently
 from orderwire.pipeline.storage.lake import CHECKPOINT_COMMITS, Lake
+from orderwire.pipeline.storage.objects import delete_files
 from orderwire.pipeline.storage.retention import MAINTAINED, WEEK_S
 from orderwire.pipeline.storage.snapshot import Snapshot
 
@@ -302,7 +303,7 @@ class Upkeep:
                 operations.respected(name, table, self._settings.retain_hours)
         if (checkpoints := table.version() // CHECKPOINT_COMMITS) != schedule.checkpoints:
             with operations.exclusively(lake, name, wait_seconds=0):
-                retention.delete(retention.superseded_checkpoints(table))
+                delete_files(retention.superseded_checkpoints(table))
                 table = _configured(lake, name, table, _taking_over(table))
             schedule.checkpoints = checkpoints
         if repair.is_due(table):

@@ -2,8 +2,9 @@
 
 import os
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -28,6 +29,8 @@ ARROW_BATCH_ROWS_MAX = 1_000_000
 
 _UNIT_SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "min": 60, "h": 3_600, "d": 86_400}
 _Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+_Table = Mapping[str, tuple[str, Callable[[Mapping[str, str], str], object]]]
+"""The field that each option sets, and the function that parses it."""
 
 REGISTRY_PREFIX = "schemaregistry."
 
@@ -99,62 +102,6 @@ class SourceOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     decode: DecodeOptions | None = None
 
 
-_DECODING = {
-    "schema",
-    "schemaregistry",
-    "schemafile",
-    "keyschemafile",
-    "messagetype",
-    "unframed",
-    "decodekeys",
-    "types",
-    "declaredonly",
-    "epochunit",
-    "base64decimals",
-    "decimalcomma",
-    "charset",
-    "timezone",
-    "timefield",
-    "badfields",
-    "csvdelimiter",
-    "taglist",
-    "samplerecords",
-    "birthslocation",
-    "includerownumbers",
-}
-_OWN = {
-    *_DECODING,
-    "topics",
-    "exclude",
-    "decode",
-    "subscribe",
-    "startingoffsets",
-    "endingoffsets",
-    "maxoffsetspertrigger",
-    "minpartitions",
-    "failondataloss",
-    "checkcorruption",
-    "includeheaders",
-    "includeorder",
-    "kafkaconsumer.polltimeoutms",
-    "fetchoffset.numretries",
-    "fetchoffset.retryintervalms",
-    "arrowbatchrows",
-    "consumeridlems",
-    "subscribepattern",
-    "assign",
-    "startingtimestamp",
-    "endingtimestamp",
-    "startingoffsetsbytimestamp",
-    "endingoffsetsbytimestamp",
-    "startingoffsetsbytimestampstrategy",
-    "minoffsetspertrigger",
-    "maxtriggerdelay",
-    "maxrecordsperpartition",
-    "groupidprefix",
-}
-
-
 def client_settings(given: Mapping[str, str], others: Collection[str]) -> dict[str, str]:
     """Return librdkafka's settings from the `kafka.*` options. Raises OptionError.
 
@@ -189,43 +136,33 @@ def parse_options(options: Mapping[str, str]) -> SourceOptions:
         raise OptionError(
             f"option startingOffsetsByTimestampStrategy={strategy!r}; expected error or latest"
         )
-    rows_min = _number(given, "minOffsetsPerTrigger", default=0, least=0) or 0
-    starting = given.get("startingoffsets")
+    simple = _fields(given, _READING)
     return SourceOptions(
         client=tuple(sorted(client.items())),
         topics=topics,
-        starting=None if starting is None else parse_wanted("startingOffsets", starting),
-        ending=parse_wanted("endingOffsets", given.get("endingoffsets", "latest")),
-        rows_max=_number(given, "maxOffsetsPerTrigger", default=None, least=max(1, rows_min)),
-        partitions_min=_number(given, "minPartitions", default=None, least=1),
-        fail_on_data_loss=_truth(given, "failOnDataLoss", default=True),
-        checks_corruption=_truth(given, "checkCorruption", default=True),
-        headers=_truth(given, "includeHeaders", default=False),
-        order=_truth(given, "includeOrder", default=False),
-        stuck_ms=_number(given, "kafkaConsumer.pollTimeoutMs", default=120_000, least=1) or 0,
-        offset_retries=_number(given, "fetchOffset.numRetries", default=3, least=0) or 0,
-        offset_retry_ms=_number(given, "fetchOffset.retryIntervalMs", default=10, least=0) or 0,
-        batch_rows=(
-            _number(given, "arrowBatchRows", 10_000, least=1, most=ARROW_BATCH_ROWS_MAX) or 0
-        ),
-        idle_ms=_number(given, "consumerIdleMs", default=60_000, least=0) or 0,
+        rows_max=_number(given, "maxOffsetsPerTrigger", max(1, simple.get("rows_min", 0))),
         pattern=pattern,
         assigned=assigned,
         starting_ms=_times(given, "starting"),
         ending_ms=_times(given, "ending"),
         unmatched_starts_at_end=strategy == "latest",
-        rows_min=rows_min,
-        trigger_delay_s=_seconds(given, "maxTriggerDelay", "15m"),
-        task_rows_max=_number(given, "maxRecordsPerPartition", default=None, least=1),
-        named=_listed(given, "topics"),
-        excluded=_listed(given, "exclude"),
         decode=_decode_options(given, registry),
+        **simple,
     )
+
+
+def _fields(given: Mapping[str, str], table: _Table) -> dict[str, Any]:
+    """Parse those options of a table that are given. The other fields keep their defaults."""
+    return {
+        field: parse(given, name) for name, (field, parse) in table.items() if name.lower() in given
+    }
 
 
 def _decode_options(given: Mapping[str, str], registry: dict[str, str]) -> DecodeOptions | None:
     if "decode" not in given:
-        if unused := sorted(_DECODING.intersection(given)) or ["schemaRegistry.*"] * len(registry):
+        if unused := sorted(_NEED_DECODE.intersection(given)) or ["schemaRegistry.*"] * len(
+            registry
+        ):
             raise OptionError(f"option {unused[0]} needs the option decode, such as decode=json")
         return None
     if "schema" in given and not given["schema"].strip():
@@ -233,30 +170,9 @@ def _decode_options(given: Mapping[str, str], registry: dict[str, str]) -> Decod
     if "schemaregistry" in given:
         registry["url"] = given["schemaregistry"]
     payload_format = given["decode"].strip().lower()
-    options = DecodeOptions(
-        payload_format=payload_format,
-        schema=given.get("schema"),
-        schema_registry=registry,
-        schema_file=_files(given, "schemaFile"),
-        key_schema_file=_files(given, "keySchemaFile"),
-        message_type=given.get("messagetype"),
-        unframed=_truth(given, "unframed", default=False),
-        decode_keys=_truth(given, "decodeKeys", default=False),
-        types=tuple(Path(each).absolute() for each in _listed(given, "types")),
-        declared_only=_truth(given, "declaredOnly", default=False),
-        epoch_unit=units_by_field(_listed(given, "epochUnit")),
-        base64_decimals=_truth(given, "base64Decimals", default=False),
-        decimal_comma=_truth(given, "decimalComma", default=False),
-        charset=given.get("charset"),
-        time_zone=_listed(given, "timeZone"),
-        time_field=_listed(given, "timeField"),
-        bad_fields=given.get("badfields"),
-        csv_delimiter=given.get("csvdelimiter"),
-        tag_list=tuple(given["taglist"].split(";")) if "taglist" in given else (),
-        sample_rows=_number(given, "sampleRecords", default=100_000, least=1) or 0,
-        births_location=given.get("birthslocation"),
-        row_numbers=_truth(given, "includeRowNumbers", payload_format == "tags"),
-    )
+    simple: dict[str, Any] = {"row_numbers": payload_format == "tags"}
+    simple |= _fields(given, _DECODING)
+    options = DecodeOptions(payload_format=payload_format, schema_registry=registry, **simple)
     options.check(Spelling("decode={}", _camel_case))
     return options
 
@@ -276,8 +192,7 @@ def _files(given: Mapping[str, str], name: str) -> dict[int | None, File]:
 
 def _listed(given: Mapping[str, str], name: str) -> tuple[str, ...]:
     """Read items that commas separate, or a JSON array if an item has a comma itself."""
-    if (text := given.get(name.lower())) is None:
-        return ()
+    text = given[name.lower()]
     if re.match(r'\s*\[\s*["\]]', text):
         items = _json(given, name, list[str], '["a", "b"]')
     else:
@@ -327,7 +242,7 @@ def _subscription(
 def _times(given: Mapping[str, str], side: str) -> int | Offsets | None:
     name = f"{side}OffsetsByTimestamp"
     if f"{side}timestamp" in given or name.lower() not in given:
-        return _number(given, f"{side}Timestamp", default=None, least=0, most=(1 << 63) - 1)
+        return _number(given, f"{side}Timestamp", most=(1 << 63) - 1)
     example = '{"topic": {"0": MILLISECONDS}}'
     return decode(_json(given, name, dict[str, dict[int, _Natural]], example))
 
@@ -340,20 +255,18 @@ def _json(given: Mapping[str, str], name: str, kind: Any, example: str) -> Any:
         raise OptionError(f"option {name}={text!r}; expected {example}: {error}") from None
 
 
-def _seconds(given: Mapping[str, str], name: str, default: str) -> float:
-    text = given.get(name.lower(), default)
+def _seconds(given: Mapping[str, str], name: str) -> float:
+    text = given[name.lower()]
     found = re.fullmatch(rf"(\d{{1,19}})({'|'.join(_UNIT_SECONDS)})?", text.strip().lower())
     if found is None:
         raise OptionError(f"option {name}={text!r}; expected a duration such as 500ms, 30s or 15m")
     return int(found[1]) * _UNIT_SECONDS[found[2] or "ms"]
 
 
-def _number(
-    given: Mapping[str, str], name: str, default: int | None, least: int, most: int = 1 << 62
-) -> int | None:
+def _number(given: Mapping[str, str], name: str, least: int = 0, most: int = 1 << 62) -> int | None:
     text = given.get(name.lower())
     if text is None:
-        return default
+        return None
     try:
         value = int(text)
     except ValueError:
@@ -363,8 +276,76 @@ def _number(
     return value
 
 
-def _truth(given: Mapping[str, str], name: str, default: bool) -> bool:
-    text = given.get(name.lower(), str(default)).lower()
+def _truth(given: Mapping[str, str], name: str) -> bool:
+    text = given[name.lower()].lower()
     if text not in ("true", "false"):
         raise OptionError(f"option {name}={text!r}; expected true or false")
     return text == "true"
+
+
+def _text(given: Mapping[str, str], name: str) -> str:
+    return given[name.lower()]
+
+
+def _offsets(given: Mapping[str, str], name: str) -> Wanted:
+    return parse_wanted(name, given[name.lower()])
+
+
+_positive = partial(_number, least=1)
+_READING: _Table = {
+    "topics": ("named", _listed),
+    "exclude": ("excluded", _listed),
+    "startingOffsets": ("starting", _offsets),
+    "endingOffsets": ("ending", _offsets),
+    "minOffsetsPerTrigger": ("rows_min", _number),
+    "maxTriggerDelay": ("trigger_delay_s", _seconds),
+    "minPartitions": ("partitions_min", _positive),
+    "maxRecordsPerPartition": ("task_rows_max", _positive),
+    "failOnDataLoss": ("fail_on_data_loss", _truth),
+    "checkCorruption": ("checks_corruption", _truth),
+    "includeHeaders": ("headers", _truth),
+    "includeOrder": ("order", _truth),
+    "kafkaConsumer.pollTimeoutMs": ("stuck_ms", _positive),
+    "fetchOffset.numRetries": ("offset_retries", _number),
+    "fetchOffset.retryIntervalMs": ("offset_retry_ms", _number),
+    "arrowBatchRows": ("batch_rows", partial(_positive, most=ARROW_BATCH_ROWS_MAX)),
+    "consumerIdleMs": ("idle_ms", _number),
+}
+_DECODING: _Table = {
+    "schema": ("schema", _text),
+    "schemaFile": ("schema_file", _files),
+    "keySchemaFile": ("key_schema_file", _files),
+    "messageType": ("message_type", _text),
+    "unframed": ("unframed", _truth),
+    "decodeKeys": ("decode_keys", _truth),
+    "types": ("types", lambda *option: tuple(Path(each).absolute() for each in _listed(*option))),
+    "declaredOnly": ("declared_only", _truth),
+    "epochUnit": ("epoch_unit", lambda *option: units_by_field(_listed(*option))),
+    "base64Decimals": ("base64_decimals", _truth),
+    "decimalComma": ("decimal_comma", _truth),
+    "charset": ("charset", _text),
+    "timeZone": ("time_zone", _listed),
+    "timeField": ("time_field", _listed),
+    "badFields": ("bad_fields", _text),
+    "csvDelimiter": ("csv_delimiter", _text),
+    "tagList": ("tag_list", lambda *option: tuple(_text(*option).split(";"))),
+    "sampleRecords": ("sample_rows", _positive),
+    "birthsLocation": ("births_location", _text),
+    "includeRowNumbers": ("row_numbers", _truth),
+}
+_NEED_DECODE = {"schemaregistry", *map(str.lower, _DECODING)}
+_OWN = {
+    *_NEED_DECODE,
+    *map(str.lower, _READING),
+    "decode",
+    "subscribe",
+    "subscribepattern",
+    "assign",
+    "maxoffsetspertrigger",
+    "startingtimestamp",
+    "endingtimestamp",
+    "startingoffsetsbytimestamp",
+    "endingoffsetsbytimestamp",
+    "startingoffsetsbytimestampstrategy",
+    "groupidprefix",
+}

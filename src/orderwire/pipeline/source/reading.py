@@ -69,15 +69,10 @@ class Work:
 class RangePartition(InputPartition):
     """The ranges of offsets that one task reads."""
 
-    def __init__(
-        self, wanted: OffsetRange, epoch_max: int | None = None, *, work: Work | None = None
-    ) -> None:
-        """`work` has all ranges, beginning with `wanted`."""
-        self.wanted = wanted
-        self.epoch_max = epoch_max
-        self.work = work or Work([wanted], {wanted.where: epoch_max})
+    def __init__(self, work: Work) -> None:
+        self.work = work
         self.open_ends: OpenEnds | None = None
-        super().__init__(", ".join(map(str, self.work.ranges[:_SHOWN_MAX])))
+        super().__init__(", ".join(map(str, work.ranges[:_SHOWN_MAX])))
 
 
 def task_of(partition: InputPartition | None) -> RangePartition | None:
@@ -159,7 +154,7 @@ class SourceReading:
         epochs = {where: anchor.epoch for where, anchor in last.items()}
         work = replace(self.work(client, wanted), epochs=epochs, outage_s=outage_s)
         divided = self._divided(client, wanted)
-        return [RangePartition(own[0], work=work.part(own)) for own in divided]
+        return [RangePartition(work.part(own)) for own in divided]
 
     def _divided(
         self, client: TopicClient, wanted: Sequence[OffsetRange]

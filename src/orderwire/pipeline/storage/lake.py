@@ -382,17 +382,14 @@ class Lake(TableCatalog):
                 self._newest[name] = committed
                 return committed
 
-    def set_properties(self, name: str, table: Snapshot, properties: Mapping[str, str]) -> Snapshot:
-        """Internal: commit properties directly after a version. Raises CommitFailedError."""
-        return self._alter(name, table, properties)
-
-    def _alter(
+    def set_properties(
         self,
         name: str,
         table: Snapshot,
         properties: Mapping[str, str],
         schema: Schema | None = None,
     ) -> Snapshot:
+        """Internal: commit new metadata directly after a version. Raises CommitFailedError."""
         try:
             altered = self._newest[name] = commits.alter(table, properties, schema)
         except CommitFailedError:
@@ -499,7 +496,7 @@ class Lake(TableCatalog):
             if schema is None and properties.items() <= table.metadata().configuration.items():
                 return table
             with suppress(CommitFailedError):
-                self._alter(name, table, properties, schema)
+                self.set_properties(name, table, properties, schema)
             table = self.existing(name)
         raise InterferenceError(f"other programs keep committing to table {name}; run again")
 

@@ -82,6 +82,12 @@ def arrow_columns(frame: "DataFrame") -> pa.Schema:
     return compat.arrow_schema(frame.schema.toNullable())
 
 
+def check_shared(folder: Location) -> None:
+    """Raise LakeError unless this executor sees a folder that the driver has made."""
+    if isinstance(folder, Path) and not folder.is_dir():
+        raise LakeError(f"an executor cannot see {folder}. {NOT_SHARED}")
+
+
 def reset_folder(folder: Location) -> None:
     """Create an empty local folder, removing the output of an earlier attempt.
 

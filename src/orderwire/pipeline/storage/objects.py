@@ -6,7 +6,7 @@ one request to each download, and two to each deletion. Every function raises OS
 
 import io
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
@@ -92,7 +92,7 @@ def tags_under(folder: S3Path, after: str = "") -> dict[str, Tag]:
     return {each["path"].removeprefix(prefix): Tag(each["size"], each["e_tag"]) for each in found}
 
 
-def delete_files(files: Sequence[Location]) -> None:
+def delete_files(files: Iterable[Location]) -> None:
     """Delete files of one table. Those of one request to a store may disappear in any order."""
     keys = []
     for file in files:

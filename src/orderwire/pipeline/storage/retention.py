@@ -11,7 +11,7 @@ A retention property that cannot be parsed raises LakeError, because a guess cou
 import re
 import time
 from array import array
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, pairwise
 from math import ceil, inf
 from pathlib import Path
@@ -35,7 +35,7 @@ from orderwire.pipeline.storage.delta_log import (
 )
 from orderwire.pipeline.storage.lake_files import sync_files
 from orderwire.pipeline.storage.log_segment import read_checkpoint
-from orderwire.pipeline.storage.objects import delete_files, read_file
+from orderwire.pipeline.storage.objects import read_file
 from orderwire.pipeline.storage.snapshot import Snapshot
 
 FILE_RETENTION = "delta.deletedFileRetentionDuration"
@@ -308,8 +308,3 @@ def _superseded(root: Location, checkpoints: Sequence[int]) -> list[Location]:
         if previous // stretch == version // stretch and log_file(root, previous + 1).exists():
             superseded.append(log_file(root, version, CHECKPOINT))
     return superseded
-
-
-def delete(files: Iterable[Location]) -> None:
-    """Delete files of one table."""
-    delete_files(list(files))

@@ -131,7 +131,7 @@ def is_within(value: Any, low: Any, high: Any) -> bool:
 
 
 def file_statistics(
-    about: pq.FileMetaData, columns: Iterable[str], opened: "pa.NativeFile | None" = None
+    about: pq.FileMetaData, columns: Iterable[str], opened: pa.NativeFile
 ) -> dict[str, Any]:
     """Return a file's number of rows, and the bounds and null counts of these columns.
 
@@ -148,8 +148,6 @@ def file_statistics(
             continue
         try:
             summaries = _summaries(about, at[column], opened)
-            if summaries is None:
-                return rows_only
             nulls[column] = sum(each.nulls for each in summaries)
             if extremes := [value for each in summaries for value in each.extremes]:
                 least[column] = _bound(min(extremes), upper=False)
@@ -159,10 +157,8 @@ def file_statistics(
     return rows_only | {"minValues": least, "maxValues": greatest, "nullCount": nulls}
 
 
-def _summaries(
-    about: pq.FileMetaData, column: int, opened: "pa.NativeFile | None"
-) -> list[_Summary] | None:
-    """Describe all rows of a column; None if that needs the file, which is not given."""
+def _summaries(about: pq.FileMetaData, column: int, opened: pa.NativeFile) -> list[_Summary]:
+    """Describe all rows of a column."""
     summaries = []
     for number in range(about.num_row_groups):
         group = about.row_group(number)
@@ -174,8 +170,6 @@ def _summaries(
             summaries.append(_Summary(chunk.null_count, ()))
         elif is_counted and chunk.has_min_max:
             summaries.append(_Summary(chunk.null_count, (chunk.min, chunk.max)))
-        elif opened is None:
-            return None
         else:
             summaries += _read_summaries(about, number, column, opened)
     return summaries

@@ -50,7 +50,7 @@ _log = logging.getLogger(__name__)
 
 
 class LargeRuns:
-    """Implements `rounds.RunSplitter`."""
+    """Divides large runs among tasks by shuffles."""
 
     def __init__(
         self,

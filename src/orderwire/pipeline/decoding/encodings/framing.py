@@ -14,7 +14,7 @@ from orderwire.base import RemoteProtocolError
 from orderwire.base.wire import VARINT_BYTES_MAX, read_varint
 from orderwire.pipeline.decoding.encodings.columns import PayloadReader
 from orderwire.pipeline.decoding.encodings.payloads import TEXT, TYPES_ADVICE, SchemaGroup
-from orderwire.pipeline.decoding.encodings.readers import reader_of
+from orderwire.pipeline.decoding.encodings.readers import reader_of, unnamed_schema
 from orderwire.pipeline.decoding.kinds import EMPTY
 from orderwire.pipeline.errors import SchemaLookupError
 from orderwire.records.records import TYPE_TICKET
@@ -113,10 +113,7 @@ class Grouper:
 
     def _from_log(self, header: bytes, rows: np.ndarray, type_hash: str) -> SchemaGroup:
         if (name := reference_of(header)) is None:  # release 0.2.0 put a JSON Schema there
-            inline = Schema(
-                name="", encoding="json", schema_encoding="jsonschema", definition=header
-            )
-            return SchemaGroup(reader_of(inline), rows)
+            return SchemaGroup(reader_of(unnamed_schema("json", header)), rows)
         reference = SchemaReference("log", name, type_hash=type_hash)
         if type_hash and not type_hash.startswith(TYPE_TICKET):
             return self._group(reference, rows, fit=Fit.VERIFIED)

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache, partial, reduce
 from operator import getitem
+from typing import Literal
 
 import msgspec
 import pyarrow as pa
@@ -25,6 +26,11 @@ LIBRARIES = {
 """What executors need for each encoding."""
 RAW = Schema("", "raw")
 """Its payloads become rows that have only `_raw`."""
+
+
+def unnamed_schema(encoding: Literal["avro", "json", "protobuf"], definition: bytes) -> Schema:
+    """Return the schema of a definition in its encoding's own language."""
+    return Schema("", encoding, "jsonschema" if encoding == "json" else encoding, definition)
 
 
 @lru_cache(1_024)

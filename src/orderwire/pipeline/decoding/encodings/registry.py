@@ -12,6 +12,7 @@ from uuid import UUID
 
 from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
 
+from orderwire.pipeline.decoding.encodings.readers import unnamed_schema
 from orderwire.pipeline.errors import OptionError, RegistryUnavailableError
 from orderwire.records.schemas import Schema, SchemaError
 
@@ -84,26 +85,11 @@ class Registry:
         texts[f"schema-{shown}.proto"] = root.schema_str
         match root.schema_type or "AVRO":
             case "AVRO":
-                return Schema(
-                    name="",
-                    encoding="avro",
-                    schema_encoding="avro",
-                    definition=f"[{','.join(texts.values())}]".encode(),
-                )
+                return unnamed_schema("avro", f"[{','.join(texts.values())}]".encode())
             case "PROTOBUF":
-                return Schema(
-                    name="",
-                    encoding="protobuf",
-                    schema_encoding="protobuf",
-                    definition=_descriptor_set(texts),
-                )
+                return unnamed_schema("protobuf", _descriptor_set(texts))
             case "JSON":
-                return Schema(
-                    name="",
-                    encoding="json",
-                    schema_encoding="jsonschema",
-                    definition=_bundled(texts),
-                )
+                return unnamed_schema("json", _bundled(texts))
         raise SchemaError(f"schema {shown} has the unsupported type {root.schema_type}")
 
     def _add_references(self, schema: Any, texts: dict[str, str], seen: set[str]) -> None:

@@ -15,7 +15,7 @@ from orderwire.base.extras import optional_imports
 from orderwire.base.text import decode_text
 from orderwire.pipeline.decoding.encodings.framing import Framing, SchemaReference
 from orderwire.pipeline.decoding.encodings.keys import defaults_of
-from orderwire.pipeline.decoding.encodings.readers import reader_of
+from orderwire.pipeline.decoding.encodings.readers import reader_of, unnamed_schema
 from orderwire.pipeline.decoding.encodings.ros2_types import SUFFIXES, SuppliedTypes, paths_of
 from orderwire.pipeline.decoding.options import SchemaFiles, TypeFiles
 from orderwire.pipeline.decoding.remembered import KeyDecoding
@@ -318,12 +318,7 @@ def _json_file(path: Path) -> Schema:
         return _avro_file(path, document)
     if not isinstance(document, dict):
         raise SchemaError("a JSON Schema is an object")
-    return Schema(
-        name="",
-        encoding="json",
-        schema_encoding="jsonschema",
-        definition=json.dumps(document).encode(),
-    )
+    return unnamed_schema("json", json.dumps(document).encode())
 
 
 def _parsed(path: Path) -> Any:
@@ -341,9 +336,4 @@ def _avro_file(path: Path, document: Any) -> Schema:
             except (OSError, ValueError):
                 continue
 
-    return Schema(
-        name="",
-        encoding="avro",
-        schema_encoding="avro",
-        definition=avro.with_dependencies(document, siblings()),
-    )
+    return unnamed_schema("avro", avro.with_dependencies(document, siblings()))

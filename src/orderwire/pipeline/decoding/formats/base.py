@@ -50,8 +50,6 @@ class DecodedRows:
     """The values of `kinds.TYPE_COLUMNS`."""
     keys: list[pa.Array]
     """The values of `kinds.KEY_JSON` and `kinds.KEY_IDENTITY`, if keys are decoded."""
-    has_schema: bool
-    """Whether a writer's schema or the format gave types."""
     refused: RefusedRecords | None = None
     sourced: Sourced | None = None
     notes: Notes = field(default_factory=Counter)

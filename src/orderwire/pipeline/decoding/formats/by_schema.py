@@ -32,13 +32,11 @@ class BySchema(PayloadFormat):
         if self.grouper.missing:
             return None
         fields, reasons = self._fields(records, groups)
-        readers = (group.reader for group in groups)
         rows = DecodedRows(
             fields=fields,
             records=records,
             types=type_columns(records["value"], groups),
             keys=key_columns(records["key"], keys, self.key_defaults) if self.key_framing else [],
-            has_schema=any(not isinstance(each, str) and each.kind.fields for each in readers),
         )
         return rows.refusing(reasons)
 

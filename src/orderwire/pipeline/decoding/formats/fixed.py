@@ -62,7 +62,6 @@ class FixedColumns(PayloadFormat):
             record_of_row=expanded.records,
             types=[nulls, nulls],
             keys=[nulls, nulls] if self.key_framing else [],
-            has_schema=True,
             refused=RefusedRecords.among(records, expanded.reasons),
             sourced=expanded.sourced,
         )

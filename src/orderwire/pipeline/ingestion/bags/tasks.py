@@ -16,9 +16,8 @@ from orderwire.base.names import topic_name
 from orderwire.base.tabular.locations import Location, locate, open_input, open_output
 from orderwire.pipeline.decoding.kinds import FILE_COLUMNS, NAME_COLUMNS
 from orderwire.pipeline.decoding.records import RECORD
-from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.journal.bag_positions import INDEX_BITS, Expected
-from orderwire.pipeline.storage.lake_files import NOT_SHARED
+from orderwire.pipeline.storage.lake_files import check_shared
 from orderwire.pipeline.storage.parts import READ_ROWS, dataset
 from orderwire.records.bags.blocks import BagRecord, SampleDetails
 from orderwire.records.bags.files import BagFile
@@ -101,8 +100,7 @@ def divide_all(finished: Any, planned: Any, shares: Sequence[BagShare]) -> list[
 
 def _divide(file: BagFile, share: BagShare, finished: set[str], planned: set[str]) -> DividedShare:
     if isinstance(share.folder, Path):
-        if not share.folder.parent.is_dir():
-            raise LakeError(f"an executor cannot see {share.folder.parent}. {NOT_SHARED}")
+        check_shared(share.folder.parent)
         share.folder.mkdir(exist_ok=True)
     report = DividedShare()
     definitions = Definitions()

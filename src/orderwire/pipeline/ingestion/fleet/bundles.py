@@ -65,7 +65,7 @@ def _decode_together(calls: Sequence[tuple[Any, StagedRecords]]) -> list[Decoded
         writer.write(rows.slice(start, len(own)))
         start += len(own)
         writers = tuple(run.decoder.writers)
-        reports.append(Decoded(run.kinds, run.declared, writer.close(), {}, writers=writers))
+        reports.append(Decoded(run.kinds, writer.close(), {}, writers=writers))
     return reports
 
 

@@ -29,7 +29,7 @@ from orderwire.pipeline.ingestion.typed import dead_letters
 from orderwire.pipeline.ingestion.typed.inputs import TaskInput, letters_of
 from orderwire.pipeline.ingestion.typed.landing import StagedRows, add_to_totals, check_table_name
 from orderwire.pipeline.ingestion.typed.late_definitions import LateDefinitions
-from orderwire.pipeline.ingestion.typed.task import StoredPart
+from orderwire.pipeline.ingestion.typed.task import Part
 from orderwire.pipeline.journal import fleet_files, fleet_migration
 from orderwire.pipeline.journal.fleet_layout import held_batch
 from orderwire.pipeline.journal.lineage import LineageHole, find_hole
@@ -43,7 +43,7 @@ from orderwire.pipeline.storage.concurrency import concurrently
 class FleetChange(NamedTuple):
     """The input of one commit to a fleet's table."""
 
-    parts: Sequence[StoredPart] = ()
+    parts: Sequence[Part] = ()
     fleet_batch: int | None = None
     """The batch of the fleet that the parts belong to."""
     retried: tuple[str, ...] = ()

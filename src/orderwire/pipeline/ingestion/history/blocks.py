@@ -8,20 +8,18 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import chain, islice
-from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 import pyarrow as pa
 
 from orderwire.base.tabular.locations import Location, open_input, put
-from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.ingestion.history.dialects import Dialect, dialect_of
 from orderwire.pipeline.ingestion.history.entries import Entry, EntryContext, EntrySplitter
 from orderwire.pipeline.ingestion.history.findings import FileError, LineError, LineTally
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.history.text_files import read_lines
-from orderwire.pipeline.storage.lake_files import NOT_SHARED
+from orderwire.pipeline.storage.lake_files import check_shared
 
 BLOCK_CHARACTERS = 4 << 20
 HEAD_LINES = 1_000
@@ -72,8 +70,7 @@ class DividedFile:
 
 def divide(folder: Location, options: ImportOptions, file: TextFile) -> DividedFile:
     """Stage a file's entries. Raises LakeError."""
-    if isinstance(folder, Path) and not folder.is_dir():
-        raise LakeError(f"an executor cannot see {folder}. {NOT_SHARED}")
+    check_shared(folder)
     report = DividedFile()
     with closing(read_lines(file.path, options.charset)) as lines:
         try:

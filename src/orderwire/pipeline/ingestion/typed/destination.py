@@ -281,7 +281,6 @@ class TypedTable(Landing, Destination):
         prepare_executors(self.spark, *self._format.libraries)
         task = replace(
             self.plain_task(APPLICATION, number, kinds.NAME_COLUMNS if is_named else ()),
-            client=self._client,
             partition_by=() if self.options.transform else target.partition_by,
             occupied=frozenset() if self.options.transform else target.occupied_names(),
             upsert=target.upsert,

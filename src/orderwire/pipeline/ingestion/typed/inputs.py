@@ -50,5 +50,5 @@ class TaskInput:
         return isinstance(self.origin, Share)
 
     def records(self) -> Iterator[pa.RecordBatch]:
-        """See `StoredPart.records`."""
+        """See `Part.records`."""
         return for_decoder(self.origin.read(RECORD), self.shared, apart=self.apart)

@@ -41,7 +41,6 @@ from orderwire.pipeline.ingestion.typed.task import (
     Decoded,
     DecodeTask,
     Part,
-    StoredPart,
 )
 from orderwire.pipeline.log.shares import ONE_TASK_BYTES_MAX
 from orderwire.pipeline.spark.jobs import map_tasks
@@ -73,11 +72,11 @@ def check_table_name(lake: Lake, table: str) -> None:
 
 def appending(
     landing: "Landing",
-    parts: Sequence[StoredPart],
+    parts: Sequence[Part],
     application: str,
     extra: tuple[pa.Field, ...],
     verify: Callable[[], None],
-    reduce: Callable[[pa.Schema, list[Location]], Steps[Sequence[StoredPart] | None]] | None = None,
+    reduce: Callable[[pa.Schema, list[Location]], Steps[Sequence[Part] | None]] | None = None,
 ) -> Steps[tuple[int, int]]:
     """Decode stored records into a typed table, in one commit per application id.
 
@@ -183,9 +182,13 @@ class Landing:
     ) -> DecodeTask:
         """Like `plain_task`, for these folders."""
         make_folder(folder)
-        partition_by = self.target.partition_by
         return DecodeTask(
-            (), self.kind, batch, folder, dead_folder, partition_by=partition_by, extra=extra
+            self.kind,
+            partition_by=self.target.partition_by,
+            extra=extra,
+            batch=batch,
+            folder=folder,
+            dead_letter_folder=dead_folder,
         )
 
     def stage(self, task: DecodeTask, parts: Sequence[Part]) -> StagedRows:
@@ -311,13 +314,8 @@ class Landing:
         tasks = 1 if is_small else TASKS_PER_CORE * self.spark.sparkContext.defaultParallelism
         return [list(items[at::tasks]) for at in range(min(len(items), tasks))]
 
-    def decode(self, task: DecodeTask, parts: Sequence[Part]) -> Inferred:
-        """Decode the parts, and report what is unusual about them."""
-        prepare_executors(self.spark)
-        return run_alone(self.spark, self.decoding(task, parts))
-
     def decoding(self, task: DecodeTask, parts: Sequence[Part]) -> Steps[Inferred]:
-        """The steps of `decode`."""
+        """Decode the parts into files. Return the type that fits all, and the tasks' reports."""
         start = kinds.as_frozen(task.kind, frozen=self.target.remembered.frozen)
         kind, reports = yield from self.infer(replace(task, kind=start), parts)
         self._remember(keys=self.sources.key_decoding)

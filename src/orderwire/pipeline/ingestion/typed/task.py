@@ -6,11 +6,9 @@ The records and rows of an ingest do not pass through the JVM.
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.encodings.framing import SchemaReference
@@ -21,28 +19,18 @@ from orderwire.pipeline.decoding.notes import Notes
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.decoding.rows import RowMaker
-from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.log.exclusion import all_records
-from orderwire.pipeline.log.offsets import OffsetRange
-from orderwire.pipeline.log.shares import Share
 from orderwire.pipeline.log.trimmed_headers import trimmed
 from orderwire.pipeline.sequences.arrivals import Parcel
 from orderwire.pipeline.sequences.numbering import Collector
-from orderwire.pipeline.storage.lake_files import NOT_SHARED
-from orderwire.pipeline.storage.parts import FILE_PREFIX, PartitionWriter, PartWriter, file_batches
+from orderwire.pipeline.storage.lake_files import check_shared
+from orderwire.pipeline.storage.parts import FILE_PREFIX, PartitionWriter, PartWriter
 
 DEAD_LETTERS = pa.schema([*RECORD, ("reason", pa.string()), ("batch", pa.int64())])
 
 
-class Retry(NamedTuple):
-    """The dead letters of a topic in one file."""
-
-    topic: str
-    file: str
-
-
-class StoredPart(Protocol):
-    """A part of another source than a topic, such as a file. It is picklable and hashable."""
+class Part(Protocol):
+    """The records of one task, from a topic or a file. It is picklable and hashable."""
 
     def records(self) -> Iterator[pa.RecordBatch]:
         """Yield batches with the columns of `RECORD`. `SCHEMA_HEADER` names each schema.
@@ -52,17 +40,12 @@ class StoredPart(Protocol):
         ...
 
 
-Part = OffsetRange | Retry | StoredPart
-
-
 @dataclass(frozen=True)
 class Decoded:
     """The report of a `DecodeTask`."""
 
     kinds: list[Kind]
     """The types that its records were decoded as, in order."""
-    declared: bool
-    """Whether a writer's schema contributed to them."""
     files: dict[str, int]
     dead_letters: dict[str, int]
     missing: frozenset[SchemaReference] = frozenset()
@@ -77,26 +60,18 @@ class Decoded:
     """The numbers of its records, if the part has a true attribute `is_new`."""
 
 
-@dataclass(frozen=True)
-class _Destined:
-    """The first arguments of `DecodeTask`. Its last base class decides their order."""
+@dataclass(frozen=True, kw_only=True)
+class DecodeTask(Decoding):
+    """Decodes the parts of one batch into files."""
 
-    client: tuple[tuple[str, str], ...]
-    kind: Kind
     batch: int
     folder: Location
     dead_letter_folder: Location
-
-
-@dataclass(frozen=True)
-class DecodeTask(Decoding, _Destined):
-    """Decodes the ranges of one batch into files."""
-
     file_prefix: str = FILE_PREFIX
     trim_headers: bool = False
 
     def __call__(self, wanted: Part) -> Decoded:
-        """Write each record of a range as a row or as a dead letter."""
+        """Write each record of a part as a row or as a dead letter."""
         rows = self.row_writer()
         run = RowMaker(self)
         dead = PartWriter(self.dead_letter_folder, prefix=self.file_prefix)
@@ -113,7 +88,6 @@ class DecodeTask(Decoding, _Destined):
                 break
         return Decoded(
             kinds=run.kinds,
-            declared=run.declared,
             files=rows.close(),
             dead_letters=dead.close(),
             missing=frozenset(run.grouper.missing),
@@ -125,8 +99,7 @@ class DecodeTask(Decoding, _Destined):
 
     def row_writer(self) -> PartitionWriter:
         """Return a writer for the results of `as_stored`. Raises LakeError."""
-        if isinstance(self.folder, Path) and not self.folder.is_dir():
-            raise LakeError(f"an executor cannot see {self.folder}. {NOT_SHARED}")
+        check_shared(self.folder)
         partition_by = () if self.upsert else self.partition_by
         return PartitionWriter(self.folder, partition_by, prefix=self.file_prefix)
 
@@ -145,9 +118,9 @@ class DecodeTask(Decoding, _Destined):
     def _counted(self, wanted: Part, arrivals: Collector) -> Iterator[pa.RecordBatch]:
         """Count the records that are new, and yield those that are not excluded."""
         if not getattr(wanted, "is_new", False):
-            yield from self._read(wanted)
+            yield from filter(len, wanted.records())
             return
-        for batch in self._read(wanted):
+        for batch in filter(len, wanted.records()):
             arrivals.add(batch)
             if len(kept := getattr(wanted, "kept", all_records)(batch)):
                 yield kept
@@ -155,14 +128,3 @@ class DecodeTask(Decoding, _Destined):
     def _dead_letters(self, records: pa.RecordBatch, reasons: list[str]) -> pa.Table:
         columns = [*records.columns[: len(RECORD)], reasons, [self.batch] * len(reasons)]
         return pa.table(columns, DEAD_LETTERS)
-
-    def _read(self, wanted: Part) -> Iterator[pa.RecordBatch]:
-        if isinstance(wanted, Retry):
-            for stored in file_batches(wanted.file, RECORD):
-                if len(ours := stored.filter(pc.equal(stored["topic"], wanted.topic))):
-                    yield ours
-            return
-        if isinstance(wanted, OffsetRange):
-            yield from Share(self.client, [wanted]).read(RECORD)
-        else:
-            yield from filter(len, wanted.records())

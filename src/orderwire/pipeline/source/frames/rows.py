@@ -118,7 +118,6 @@ class FixedRows(TaskRows):
             records=records,
             types=texts,
             keys=texts if self.decoding.decodes_keys else [],
-            has_schema=False,
         )
         rows = with_metadata(self.decoding, fixed, empty, self.decoder.notes)
         return rows.append_column(ERROR, pa.array(refused.reasons, ERROR.type))
