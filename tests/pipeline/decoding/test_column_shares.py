@@ -189,6 +189,7 @@ def test_many_sparse_arrays_are_written_in_parts(monkeypatch, tmp_path, first):
             return rows
 
     records = batch_of("device", [json.dumps(each) for each in payloads])
-    done = Task((), kinds.EMPTY, 0, tmp_path, tmp_path)(SimpleNamespace(records=lambda: [records]))
+    task = Task(kinds.EMPTY, batch=0, folder=tmp_path, dead_letter_folder=tmp_path)
+    done = task(SimpleNamespace(records=lambda: [records]))
     assert (sum(done.files.values()), sum(map(len, written))) == (80, 79 * 5 + 1)
     assert max(len(each) * each.type.num_fields for each in written) <= 10_000

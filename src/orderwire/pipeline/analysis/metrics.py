@@ -226,14 +226,14 @@ def with_quantiles(windows: DataFrame) -> DataFrame:
 
 
 def run_waiting(events: DataFrame) -> dict[str, WaitingTime]:
-    """Return a row per run with its deliveries' forced and avoidable waiting times."""
+    """Return each run's forced and avoidable waiting times."""
     runs = events.select(*dict.fromkeys((*NEEDED, "detail"))).groupBy("run_id")
     rows = runs.applyInArrow(measure_waiting, "run_id string, waiting binary").collect()
     return {row.run_id: msgspec.json.decode(row.waiting, type=WaitingTime) for row in rows}
 
 
 def measure_waiting(table: pa.Table) -> pa.Table:
-    """Measure one run; times in nanoseconds."""
+    """Measure one run, and return its `WaitingTime` as JSON."""
     run_id = table.column("run_id")[0].as_py()
     details = [d for d in table.column("detail").to_pylist() if d]
     settings = _settings(details)

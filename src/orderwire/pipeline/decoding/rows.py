@@ -18,7 +18,7 @@ from orderwire.pipeline.decoding.notes import Notes
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD, REFUSAL, header_values, with_values
 from orderwire.pipeline.log.arrow import sliced
-from orderwire.pipeline.spark.sizes import BATCH_BYTES
+from orderwire.pipeline.spark.sizes import BATCH_BYTES, groups_of
 from orderwire.records.bridged import VIA, tombstone_pattern
 from orderwire.records.enrolled import FORBIDDEN_NAME
 from orderwire.records.names import split_key
@@ -138,18 +138,13 @@ class RowMaker:
 
 def in_groups(
     pieces: Iterable[pa.Table | RefusedRecords],
-) -> Iterator[list[pa.Table | RefusedRecords]]:
+) -> Iterator[tuple[pa.Table | RefusedRecords, ...]]:
     """End a group once its rows have `BATCH_BYTES`."""
-    group: list[pa.Table | RefusedRecords] = []
-    size = 0
-    for piece in pieces:
-        group.append(piece)
-        size += 0 if isinstance(piece, RefusedRecords) else piece.get_total_buffer_size()
-        if size >= BATCH_BYTES:
-            yield group
-            group = []
-            size = 0
-    yield group
+
+    def size_of(piece: pa.Table | RefusedRecords) -> int:
+        return 0 if isinstance(piece, RefusedRecords) else int(piece.get_total_buffer_size())
+
+    return groups_of(pieces, size_of, BATCH_BYTES)
 
 
 def _joined(pieces: Iterable[pa.Table | RefusedRecords]) -> Iterator[pa.Table | RefusedRecords]:

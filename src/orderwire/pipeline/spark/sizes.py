@@ -1,6 +1,6 @@
 """How work is divided into tasks and batches."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
 BATCH_BYTES = 16 << 20
@@ -11,13 +11,15 @@ TASKS_PER_CORE = 4
 T = TypeVar("T")
 
 
-def groups_of(items: Iterable[T], sizes: Iterable[int], limit: int) -> Iterator[tuple[T, ...]]:
+def groups_of(
+    items: Iterable[T], size_of: Callable[[T], int], limit: int
+) -> Iterator[tuple[T, ...]]:
     """Yield consecutive items, ending each group once it reaches the limit."""
     group: list[T] = []
     total = 0
-    for item, size in zip(items, sizes, strict=True):
+    for item in items:
         group.append(item)
-        if (total := total + size) >= limit:
+        if (total := total + size_of(item)) >= limit:
             yield tuple(group)
             group = []
             total = 0

@@ -22,7 +22,7 @@ from orderwire.base.tabular.locations import (
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.log.arrays import used_entries
 from orderwire.pipeline.log.arrow import sliced
-from orderwire.pipeline.spark.sizes import BATCH_BYTES
+from orderwire.pipeline.spark.sizes import BATCH_BYTES, groups_of
 from orderwire.pipeline.storage import encodings
 
 ROW_GROUP_ROWS = 131_072
@@ -224,17 +224,7 @@ def searched(
 
     Arrow hashes the wanted values again for each search, so small tables are searched together.
     """
-    remaining = iter(tables)
-    while True:
-        group = []
-        rows = 0
-        for table in remaining:
-            group.append(table)
-            rows += len(table)
-            if rows >= SEARCH_ROWS:
-                break
-        if not group:
-            return
+    for group in groups_of(tables, len, SEARCH_ROWS):
         found = search(pa.concat_tables(group))
         for table in group:
             yield table, found.slice(0, len(table))

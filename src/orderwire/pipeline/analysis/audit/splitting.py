@@ -11,7 +11,6 @@ then audited in one task, with a warning.
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -37,6 +36,7 @@ from orderwire.pipeline.analysis.audit.spread import (
     compressed,
 )
 from orderwire.pipeline.analysis.audit.tasks import Files, opened
+from orderwire.pipeline.spark.sizes import groups_of
 from orderwire.trace.schema import arrow_schema
 
 SLICES_MIN = 4
@@ -132,11 +132,6 @@ def _read(files: Files, run_id: str, groups: Sequence[RowGroup]) -> Tables:
 
 def _packed(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Join Spark's small batches, each of which would become a parcel for every task."""
-    held: list[pa.RecordBatch] = []
-    for batch in chain(batches, [None]):
-        if batch is not None:
-            held.append(batch)
-        if held and (batch is None or sum(map(len, held)) >= BLOCK_ROWS):
-            blocks = compressed(pa.Table.from_batches(held).cast(_SPLIT_SCHEMA))
-            yield pa.record_batch({"payload": pa.array(blocks, pa.binary())})
-            held = []
+    for table in map(pa.Table.from_batches, groups_of(batches, len, BLOCK_ROWS)):
+        blocks = compressed(table.cast(_SPLIT_SCHEMA))
+        yield pa.record_batch({"payload": pa.array(blocks, pa.binary())})

@@ -254,13 +254,14 @@ class _Run:
             compressed = self.folders[path.parent].manifest.compressed
             if layout.cut_at is not None:
                 _LOG.warning("%s", cut_notice(path, layout.cut_at))
-            sizes = [block.size for block in layout.blocks]
-            for blocks in groups_of(layout.blocks, sizes, task_bytes) if layout.identity else ():
+            groups = groups_of(layout.blocks, lambda block: block.size, task_bytes)
+            for blocks in groups if layout.identity else ():
                 folder = self.staging / str(len(shares))
                 defined = layout.counts is not None
                 shares.append(BagShare(path, layout.identity, blocks, defined, folder, compressed))
-        sizes = [sum(block.size for block in share.blocks) for share in shares]
-        yield from map(list, groups_of(shares, sizes, ROUND_BYTES_PER_CORE * cores))
+        round_bytes = ROUND_BYTES_PER_CORE * cores
+        for group in groups_of(shares, lambda it: sum(b.size for b in it.blocks), round_bytes):
+            yield list(group)
 
     def divide(self, shares: list[BagShare]) -> list[tuple[BagShare, DividedShare]]:
         """Stage the messages of the blocks that are not finished."""
@@ -520,7 +521,7 @@ def _parts(found: list[_Found], cores: int) -> list[StagedPieces]:
         sizes[piece] += each.size + _ROW_BYTES * each.messages
     task_bytes = min(max(sizes.total() // cores, TASK_BYTES_MIN), 8 * TASK_BYTES_MAX)
     parts = []
-    for group in groups_of(sizes, sizes.values(), task_bytes):
+    for group in groups_of(sizes, sizes.__getitem__, task_bytes):
         pieces = tuple(piece._replace(blocks=tuple(blocks[piece])) for piece in group)
         parts.append(StagedPieces(pieces, sum(sizes[piece] for piece in group)))
     return parts

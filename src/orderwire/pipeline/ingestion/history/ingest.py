@@ -180,7 +180,7 @@ class _Run:
 
     def import_files(self, files: Sequence[TextFile]) -> None:
         round_bytes = ROUND_BYTES_PER_CORE * self.spark.sparkContext.defaultParallelism
-        for group in groups_of(files, [each.size_bytes for each in files], round_bytes):
+        for group in groups_of(files, lambda file: file.size_bytes, round_bytes):
             make_folder(self.staging)
             reports = map_tasks(self.spark, partial(divide, self.staging, self.options), group)
             blocks = []
@@ -190,7 +190,7 @@ class _Run:
                 if any(each.tag != self.options.tag for each in earlier):
                     self.renamed.append(file.path)
                 blocks += [each._replace(earlier=earlier) for each in report.blocks]
-            rounds = groups_of(blocks, [each.size_bytes for each in blocks], round_bytes)
+            rounds = groups_of(blocks, lambda block: block.size_bytes, round_bytes)
             preceding: list[WaitingFile] = []
             for number, some in enumerate(rounds):
                 preceding = self._import_blocks(some, self.staging / f"round-{number}", preceding)

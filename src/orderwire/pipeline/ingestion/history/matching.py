@@ -21,6 +21,7 @@ from orderwire.base.tabular.locations import Location, open_output
 from orderwire.pipeline.decoding.formats.tags.columns import METADATA, SORT_ORDER, STORED
 from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.log.arrays import numbered
+from orderwire.pipeline.spark.sizes import groups_of
 from orderwire.pipeline.storage.parts import PartWriter, dataset
 
 READINGS = pa.schema(column for column in STORED if column.name not in METADATA.names)
@@ -203,17 +204,8 @@ def _stored_rows(period: ImportPeriod, wanted: pa.Table) -> Iterator[pa.Table]:
     condition = _within(period)
     for name in ("topic", "tag"):
         condition &= pc.field(name).isin(wanted[name].unique())
-    batches = []
-    size = 0
-    for batch in _scan(period.stored, condition):
-        batches.append(batch)
-        size += batch.nbytes
-        if size >= PERIOD_BYTES:
-            yield _identities(pa.Table.from_batches(batches))
-            batches = []
-            size = 0
-    if batches:
-        yield _identities(pa.Table.from_batches(batches))
+    groups = groups_of(_scan(period.stored, condition), lambda batch: batch.nbytes, PERIOD_BYTES)
+    return map(_identities, map(pa.Table.from_batches, groups))
 
 
 def _scan(files: Sequence[str], condition: pc.Expression) -> Iterator[pa.RecordBatch]:

@@ -315,7 +315,7 @@ class Landing:
         return [list(items[at::tasks]) for at in range(min(len(items), tasks))]
 
     def decoding(self, task: DecodeTask, parts: Sequence[Part]) -> Steps[Inferred]:
-        """Decode the parts into files. Return the type that fits all, and the tasks' reports."""
+        """Decode the parts, and report what is unusual about them."""
         start = kinds.as_frozen(task.kind, frozen=self.target.remembered.frozen)
         kind, reports = yield from self.infer(replace(task, kind=start), parts)
         self._remember(keys=self.sources.key_decoding)
