@@ -6,7 +6,7 @@ The caller decides how tasks run. A round runs a list of tasks and returns their
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import pyarrow as pa
 from msgspec.structs import replace
@@ -48,9 +48,6 @@ from orderwire.pipeline.analysis.audit.tasks import (
 from orderwire.pipeline.log.arrays import unpack
 from orderwire.trace.events import RunSettings
 from orderwire.trace.violation_schema import VIOLATIONS
-
-if TYPE_CHECKING:
-    from orderwire.pipeline.analysis.audit.splitting import LargeRuns
 
 PAIRS_DDL = (
     "run_id string, process int, boot_ns bigint, of int, of_boot_ns bigint, peer_id string, "
@@ -210,12 +207,28 @@ class SplitResult:
         return [counts, *({EXAMPLES_PART: rows} for rows in self.found.examples)]
 
 
+class RunSplitter(Protocol):
+    """Divides large runs among tasks by shuffles."""
+
+    def is_large(self, plan: AuditPlan) -> bool:
+        """Return whether a run is worth splitting."""
+        ...
+
+    def time_slices_suit(self, plan: AuditPlan) -> bool:
+        """Return whether a large run can do without shuffles."""
+        ...
+
+    def audit(self, plan: AuditPlan) -> SplitResult | None:
+        """Audit a run. Return None if it must be audited in one piece."""
+        ...
+
+
 def audit_in_rounds(
     spark: SparkSession,
     plans: Mapping[str, AuditPlan],
     options: AuditOptions,
     run: TaskExecutor,
-    splitter: "LargeRuns | None" = None,
+    splitter: RunSplitter | None = None,
 ) -> SparkAudit:
     """Audit each run in slices of time, or else split by shuffles, or else in one piece."""
     ordered = {name: plan for name, plan in plans.items() if not plan.alone}

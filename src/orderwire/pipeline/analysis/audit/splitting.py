@@ -50,7 +50,7 @@ _log = logging.getLogger(__name__)
 
 
 class LargeRuns:
-    """Divides large runs among tasks by shuffles."""
+    """Implements `rounds.RunSplitter`."""
 
     def __init__(
         self,
