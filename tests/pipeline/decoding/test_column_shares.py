@@ -52,7 +52,7 @@ class Table:
     def add(self, topic, *payloads):
         """Return for each payload whether the columns hold all of it. Otherwise `_raw` must."""
         texts = [json.dumps(each).encode() for each in payloads]
-        maker = RowMaker(Decoding((), self.kind, shared=True))
+        maker = RowMaker(Decoding(self.kind, shared=True))
         (self.rows,) = maker.decode(batch_of(topic, texts))
         self.kind, raw = kinds.settled(maker.decoder.kind), self.rows["_raw"].to_pylist()
         assert all(kept in (None, text) for kept, text in zip(raw, texts, strict=True))
@@ -189,6 +189,7 @@ def test_many_sparse_arrays_are_written_in_parts(monkeypatch, tmp_path, first):
             return rows
 
     records = batch_of("device", [json.dumps(each) for each in payloads])
-    done = Task((), kinds.EMPTY, 0, tmp_path, tmp_path)(SimpleNamespace(records=lambda: [records]))
+    task = Task(kinds.EMPTY, batch=0, folder=tmp_path, dead_letter_folder=tmp_path)
+    done = task(SimpleNamespace(records=lambda: [records]))
     assert (sum(done.files.values()), sum(map(len, written))) == (80, 79 * 5 + 1)
     assert max(len(each) * each.type.num_fields for each in written) <= 10_000

@@ -10,7 +10,9 @@ from orderwire.base.tabular.locations import Location, files_under, put, remove_
 from orderwire.pipeline.storage import checkpoints
 from orderwire.pipeline.storage.delta_log import log_file
 from orderwire.pipeline.storage.lake import Lake
-from orderwire.pipeline.storage.retention import LogListing, delete
+from orderwire.pipeline.storage.objects import delete_files
+from orderwire.pipeline.storage.parts import parquet_bytes
+from orderwire.pipeline.storage.retention import LogListing
 from orderwire.pipeline.storage.snapshot import Snapshot
 
 APPLICATION = "erase"
@@ -25,8 +27,8 @@ def discard(lake: Lake, name: str, applications: Collection[str]) -> None:
     checkpoints.checkpoint(before.root, version)
     _trim_checkpoint(before.root, version, applications)
     table = lake.existing(name, version)
-    delete(LogListing(table).before(version))
-    delete((table.root / "_delta_log").glob(".*.tmp*"))
+    delete_files(LogListing(table).before(version))
+    delete_files(list((table.root / "_delta_log").glob(".*.tmp*")))
     _delete_unused(table)
 
 
@@ -37,13 +39,7 @@ def read_whole(file: Location) -> pa.Table:
 
 def overwrite(file: Location, rows: pa.Table) -> None:
     """Replace a Parquet file atomically."""
-    put(file, _encoded(rows), sync=True)
-
-
-def _encoded(rows: pa.Table) -> bytes:
-    content = pa.BufferOutputStream()
-    pq.write_table(rows, content)
-    return bytes(content.getvalue())
+    put(file, parquet_bytes(rows), sync=True)
 
 
 def _trim_checkpoint(root: Location, version: int, applications: Collection[str]) -> None:
@@ -56,7 +52,7 @@ def _trim_checkpoint(root: Location, version: int, applications: Collection[str]
     ids = pc.struct_field(actions["txn"], "appId")
     dropped = pc.or_(actions["remove"].is_valid(), pc.is_in(ids, pa.array(applications, ids.type)))
     kept = actions.filter(pc.invert(dropped))
-    checkpoints.publish(root, version, _encoded(kept))
+    checkpoints.publish(root, version, parquet_bytes(kept))
 
 
 def _delete_unused(table: Snapshot) -> None:
@@ -72,7 +68,7 @@ def _delete_unused(table: Snapshot) -> None:
         is_data = file.suffix == ".parquet" and (not top.startswith("_") or "=" in top)
         if is_data and str(file) not in table.files:
             unused.append(file)
-    delete(unused)
+    delete_files(unused)
     _delete_empty_partitions(table.root, list(table.files))
 
 

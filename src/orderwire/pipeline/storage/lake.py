@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 import pyarrow as pa
-import pyarrow.parquet as pq
 from deltalake import CommitProperties, DeltaTable, Schema, Transaction
 from deltalake.exceptions import CommitFailedError
 from deltalake.transaction import AddAction
@@ -222,11 +221,8 @@ class Lake(TableCatalog):
             if not rows.num_rows:
                 return []
             file = folder / f"part-{uuid.uuid4().hex}.parquet"
-            output = pa.BufferOutputStream()
-            pq.write_table(
-                rows, output, compression=COMPRESSION, row_group_size=parts.ROW_GROUP_ROWS
-            )
-            put(file, output.getvalue().to_pybytes(), sync=False)
+            options = {"compression": COMPRESSION, "row_group_size": parts.ROW_GROUP_ROWS}
+            put(file, parts.parquet_bytes(rows, **options), sync=False)
             return lake_files.reported_files(folder, {file.name: rows.num_rows})
 
         return self.append_files(name, rows.schema, write, application, batch, describe=describe)
@@ -386,17 +382,14 @@ class Lake(TableCatalog):
                 self._newest[name] = committed
                 return committed
 
-    def set_properties(self, name: str, table: Snapshot, properties: Mapping[str, str]) -> Snapshot:
-        """Internal: commit properties directly after a version. Raises CommitFailedError."""
-        return self._alter(name, table, properties)
-
-    def _alter(
+    def set_properties(
         self,
         name: str,
         table: Snapshot,
         properties: Mapping[str, str],
         schema: Schema | None = None,
     ) -> Snapshot:
+        """Internal: commit new metadata directly after a version. Raises CommitFailedError."""
         try:
             altered = self._newest[name] = commits.alter(table, properties, schema)
         except CommitFailedError:
@@ -503,7 +496,7 @@ class Lake(TableCatalog):
             if schema is None and properties.items() <= table.metadata().configuration.items():
                 return table
             with suppress(CommitFailedError):
-                self._alter(name, table, properties, schema)
+                self.set_properties(name, table, properties, schema)
             table = self.existing(name)
         raise InterferenceError(f"other programs keep committing to table {name}; run again")
 

@@ -6,7 +6,7 @@ The caller decides how tasks run. A round runs a list of tasks and returns their
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Protocol
+from typing import Any, Protocol
 
 import pyarrow as pa
 from msgspec.structs import replace
@@ -43,8 +43,9 @@ from orderwire.pipeline.analysis.audit.tasks import (
     SliceResult,
     Task,
     counts_table,
-    unpack,
+    rows_of,
 )
+from orderwire.pipeline.log.arrays import unpack
 from orderwire.trace.events import RunSettings
 from orderwire.trace.violation_schema import VIOLATIONS
 
@@ -331,6 +332,11 @@ def _allowing_for_truncation(
         return others.unionByName(violations_frame(others.sparkSession, merge([*revised.values()])))
 
     return SparkAudit(combine(runs), violations, lambda: found.pairs) if revised else found
+
+
+def unpacked_frame(spark: SparkSession, payloads: Any, columns: str) -> DataFrame:
+    """Return the rows of an RDD whose tuples each hold one packed table."""
+    return spark.createDataFrame(payloads, "payload binary").mapInArrow(rows_of, columns)
 
 
 def violations_frame(spark: SparkSession, table: pa.Table) -> DataFrame:

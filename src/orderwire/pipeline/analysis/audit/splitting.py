@@ -11,7 +11,6 @@ then audited in one task, with a warning.
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -24,14 +23,20 @@ from orderwire.audit.kernels.slices import EVENTS_TARGET
 from orderwire.audit.split.run import SPLIT_NEEDED, audit_split
 from orderwire.audit.split.tasks import VIOLATIONS_TABLE, Tables, UnsplittableError
 from orderwire.audit.split.timelines import EVENTS
-from orderwire.pipeline.analysis.audit.rounds import VIOLATIONS_DDL, AuditPlan, SplitResult
+from orderwire.pipeline.analysis.audit.rounds import (
+    VIOLATIONS_DDL,
+    AuditPlan,
+    SplitResult,
+    unpacked_frame,
+)
 from orderwire.pipeline.analysis.audit.spread import (
     BLOCK_ROWS,
     AuditEngine,
     SparkSpread,
     compressed,
 )
-from orderwire.pipeline.analysis.audit.tasks import Files, opened, rows_of
+from orderwire.pipeline.analysis.audit.tasks import Files, opened
+from orderwire.pipeline.spark.sizes import groups_of
 from orderwire.trace.schema import arrow_schema
 
 SLICES_MIN = 4
@@ -107,9 +112,7 @@ class LargeRuns:
 
     def _violations(self, spreads: Sequence[Any]) -> DataFrame:
         blocks = self._engine.context.union([it.packed(VIOLATIONS_TABLE) for it in spreads])
-        rows = blocks.map(lambda block: (block,))
-        frame = self._spark.createDataFrame(rows, "payload binary")
-        return frame.mapInArrow(rows_of, VIOLATIONS_DDL)
+        return unpacked_frame(self._spark, blocks.map(lambda block: (block,)), VIOLATIONS_DDL)
 
 
 def shares_of(groups: Sequence[RowGroup], count: int) -> list[list[RowGroup]]:
@@ -129,11 +132,6 @@ def _read(files: Files, run_id: str, groups: Sequence[RowGroup]) -> Tables:
 
 def _packed(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Join Spark's small batches, each of which would become a parcel for every task."""
-    held: list[pa.RecordBatch] = []
-    for batch in chain(batches, [None]):
-        if batch is not None:
-            held.append(batch)
-        if held and (batch is None or sum(map(len, held)) >= BLOCK_ROWS):
-            blocks = compressed(pa.Table.from_batches(held).cast(_SPLIT_SCHEMA))
-            yield pa.record_batch({"payload": pa.array(blocks, pa.binary())})
-            held = []
+    for table in map(pa.Table.from_batches, groups_of(batches, len, BLOCK_ROWS)):
+        blocks = compressed(table.cast(_SPLIT_SCHEMA))
+        yield pa.record_batch({"payload": pa.array(blocks, pa.binary())})
