@@ -7,12 +7,13 @@ import click
 
 from orderwire.base import NS_PER_S
 from orderwire.base.open_files import raise_limit
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.joining import DEFAULT_DOMAIN
 from orderwire.cli.options.protection import check_listen, credentials, protected
 from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json, progress
-from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.cli.shell.running import END_WITH_INPUT, run_until_stopped
 from orderwire.messaging.discovery.core.settings import ID_SPACE_MAX, BootstrapSettings
 from orderwire.messaging.discovery.sockets.bootstrap_service import BootstrapService
 from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
@@ -75,12 +76,7 @@ DEFAULT_ADDRESS = "127.0.0.1:7400"
 )
 @protected
 @END_WITH_INPUT
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print the address at startup and the counters at exit as JSON lines.",
-)
+@json_option("Print the address at startup and the counters at exit as JSON lines.")
 def command(
     listen: str,
     advertise: str | None,
@@ -94,7 +90,6 @@ def command(
     tls_ca: Path | None,
     insecure: bool,
     as_json: bool,
-    tied: bool = False,
 ) -> None:
     """Run the bootstrap server of a discovery domain.
 
@@ -113,8 +108,6 @@ def command(
         return (await looked_up(listen))[1][0]
 
     async def work(stop: asyncio.Event) -> int:
-        if tied:
-            end_with_input(asyncio.get_running_loop(), stop)
         transport = await DiscoveryTransport.open(
             listen,
             domain=domain,

@@ -25,14 +25,15 @@ from orderwire.broker.server.metrics import BrokerMetrics
 from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions.model import TransactionSettings
-from orderwire.cli.options.broker_security import security_of, security_options
-from orderwire.cli.options.cluster import member_options, taken
+from orderwire.cli.options.broker_security import SecurityOptions, security_options
+from orderwire.cli.options.cluster import MemberOptions, member_options
+from orderwire.cli.options.declaring import Decorator, json_option, taken
 from orderwire.cli.options.listeners import LISTENER_OPTION, Settings, listeners_of, parse_address
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, progress
-from orderwire.cli.shell.running import end_with_input
+from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input
 from orderwire.net.addresses import is_loopback, join_address
 from orderwire.net.monitoring.families import MetricSource
 
@@ -41,9 +42,7 @@ _NS_PER_MINUTE = 60 * NS_PER_S
 _RACK_CHARACTERS_MAX = 255
 
 
-def _milliseconds(
-    name: str, default: int, help: str, most: int = (1 << 31) - 1
-) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def _milliseconds(name: str, default: int, help: str, most: int = (1 << 31) - 1) -> Decorator:
     limits = click.IntRange(1, most)
     return click.option(name, default=default, show_default=True, type=limits, help=help)
 
@@ -228,11 +227,9 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
     type=click.Choice(["auto", "asyncio", "uvloop"]),
     help="Event loop; auto uses uvloop if it is installed.",
 )
-@click.option(
-    "--end-with-input", "tied", is_flag=True, hidden=True, help="Exit when standard input closes."
-)
+@END_WITH_INPUT
 @click.option("--deployment-ports", default="", hidden=True, help="Set by `orderwire up`.")
-@click.option("--json", "as_json", is_flag=True, help="Print the address as JSON once listening.")
+@json_option("Print the address as JSON once listening.")
 def command(
     data: Path,
     listen: str,
@@ -251,7 +248,6 @@ def command(
     limit: tuple[str, ...],
     insecure: bool,
     loop: str,
-    tied: bool,
     as_json: bool,
     groups_max: int = _GROUPS.groups_max,
     listener: tuple[Settings, ...] = (),
@@ -265,7 +261,7 @@ def command(
     The broker stores its topics under --data and runs until SIGINT or SIGTERM.
     """
     host, port = parse_address(listen, "--listen")
-    secured = security_of(member)
+    secured = taken(SecurityOptions, member)
     if not insecure and not is_loopback(host) and not secured.is_protected:
         raise click.UsageError(
             f"--listen {listen} is reachable from other machines without both encryption and "
@@ -282,7 +278,7 @@ def command(
     if refusal is not None:
         raise click.UsageError(f"--topic-config: {refusal.message}")
     try:
-        joined = taken(member).joined(insecure=insecure)
+        joined = taken(MemberOptions, member).joined(insecure=insecure)
         tls = secured.tls()
         groups = GroupSettings(
             initial_rebalance_delay_ns=rebalance_delay_ms * NS_PER_MS,
@@ -340,8 +336,7 @@ def command(
         )
         server.deployment_ports = deployment_ports.encode()
         stop = asyncio.Event()
-        if tied:
-            end_with_input(server.loop, stop)
+        end_with_input(server.loop, stop)
         for number in (signal.SIGINT, signal.SIGTERM):
             server.loop.add_signal_handler(number, stop.set)
         server.failed.add_done_callback(lambda _: stop.set())

@@ -8,16 +8,16 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from orderwire.base import NS_PER_MS, LocalProtocolError
-from orderwire.cli.options.protection import check_listen, credentials, protected
+from orderwire.base import NS_PER_MS
+from orderwire.cli.options.declaring import json_option
+from orderwire.cli.options.protection import check_listen, credentials, listen_host, protected
 from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json, progress
-from orderwire.cli.shell.running import end_with_input, run_until_stopped
+from orderwire.cli.shell.running import END_WITH_INPUT, run_until_stopped
 from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
 from orderwire.net.addresses import is_wildcard, join_address, looked_up, split_address
-from orderwire.net.datagram import Address
 from orderwire.net.monitoring.families import Family, MetricSource, by, counter, gauge
 from orderwire.net.zookeeper.access import GROUP_SESSION_MS, SESSION_MS_MIN
 
@@ -92,19 +92,8 @@ DEFAULT_ADDRESS = "127.0.0.1:7500"
 )
 @zookeeper_options
 @protected
-@click.option(
-    "--end-with-input",
-    "tied",
-    is_flag=True,
-    hidden=True,
-    help="Exit when standard input is closed.",
-)
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print the address at startup and the counters at exit as JSON lines.",
-)
+@END_WITH_INPUT
+@json_option("Print the address at startup and the counters at exit as JSON lines.")
 def command(
     listen: str,
     multicast: str | None,
@@ -117,7 +106,6 @@ def command(
     group: str,
     session_ms: int,
     insecure: bool,
-    tied: bool,
     as_json: bool,
     tls_cert: Path | None = None,
     tls_key: Path | None = None,
@@ -135,10 +123,7 @@ def command(
 
     With --tls-cert the relay encrypts its traffic.
     """
-    try:
-        host, _ = split_address(listen)
-    except LocalProtocolError as error:
-        raise click.UsageError(f"--listen: {error}") from None
+    host = listen_host(listen)
     _refuse_idle(zookeeper, multicast)
     if zookeeper is not None and is_wildcard(host) and not on_zookeeper_host:
         raise click.UsageError(
@@ -148,11 +133,9 @@ def command(
     check_listen(listen, is_protected=insecure or tls_cert is not None)
 
     async def work(stop: asyncio.Event) -> int:
-        if tied:
-            end_with_input(asyncio.get_running_loop(), stop)
         _, address = await looked_up(listen)
         settings = RelaySettings(
-            multicast=_group(multicast),
+            multicast=None if multicast is None else split_address(multicast),
             multicast_interface=multicast_interface,
             loss=loss,
             seed=seed,
@@ -207,11 +190,6 @@ def _metrics(relay: ChannelRelay) -> list[Family]:
         counter("relay_send_errors", "Datagrams that could not be sent.", relay.send_errors),
         counter("relay_events", "The counters printed at exit.", by("event", relay.counters)),
     ]
-
-
-def _group(text: str | None) -> Address | None:
-    """Parse GROUP:PORT. Raises LocalProtocolError."""
-    return None if text is None else split_address(text)
 
 
 def _refuse_idle(zookeeper: str | None, multicast: str | None) -> None:

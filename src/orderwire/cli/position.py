@@ -4,9 +4,10 @@ import re
 
 import click
 
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, escape_controls
-from orderwire.cli.topic import Servers, _json, _servers
+from orderwire.cli.topic import Servers, servers_options
 from orderwire.records.marks import PAGE_GROUP, is_position
 
 
@@ -19,8 +20,8 @@ def command() -> None:
 
 
 @command.command("list", epilog="Example:  orderwire position list", cls=SectionedCommand)
-@_servers
-@_json
+@servers_options
+@json_option()
 def list_(servers: Servers, as_json: bool) -> None:
     """List the positions, with the offset at which each partition is read next."""
     with servers.groups() as groups:
@@ -40,8 +41,8 @@ def list_(servers: Servers, as_json: bool) -> None:
 
 @command.command(epilog="Example:  orderwire position delete billing", cls=SectionedCommand)
 @click.argument("name")
-@_servers
-@_json
+@servers_options
+@json_option()
 def delete(name: str, servers: Servers, as_json: bool) -> None:
     """Delete a position, so that its next reader starts at the oldest record.
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from orderwire.base.names import topic_name
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.persistence import (
@@ -158,7 +159,7 @@ async def _open_writers(
     type=click.FloatRange(0, min_open=True),
     help="Seconds to wait for readers.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the counters as a JSON object.")
+@json_option("Print the counters as a JSON object.")
 @joins_group(None)
 def command(
     joining: Joining,

@@ -12,6 +12,7 @@ import msgspec
 
 from orderwire.base import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
 from orderwire.base.patterns import Pattern
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.mcap_files import LastValueKeys, topic_name, topic_of
@@ -276,7 +277,7 @@ def _is_bag(path: Path) -> bool:
     show_default=True,
     help="Wait for this many readers on each topic before publishing. 0 does not wait.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the summary as a JSON object.")
+@json_option("Print the summary as a JSON object.")
 def command(
     joining: Joining,
     file: str,

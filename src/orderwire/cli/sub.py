@@ -7,6 +7,7 @@ import click
 
 from orderwire.base.patterns import Patterns
 from orderwire.base.timestamps import parse_iso
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.participant import SamplePrinter
 from orderwire.cli.shell.help import SectionedCommand
@@ -82,7 +83,7 @@ async def _print_log(
 )
 @click.option("--count", type=click.IntRange(1), help="Exit after this many samples.")
 @click.option("--raw", is_flag=True, help="Print only the payloads, each followed by a newline.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per sample.")
+@json_option("Print one JSON object per sample.")
 @joins_group(None)
 def command(
     joining: Joining,

@@ -9,19 +9,19 @@ from typing import Any
 
 import click
 
-from orderwire.base import LocalProtocolError
 from orderwire.base.patterns import Pattern
 from orderwire.cli.options.broker_security import read_users
 from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.declaring import json_option, taken
 from orderwire.cli.options.gauges import checked_gauges, gauge_options
 from orderwire.cli.options.paths import StoragePath
-from orderwire.cli.options.protection import FILE, credentials, protected
+from orderwire.cli.options.protection import FILE, credentials, listen_host, protected
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.names import warn_of_literal_wildcards
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json
-from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.cli.shell.running import END_WITH_INPUT, run_until_stopped
 from orderwire.messaging.discovery.domain_settings import DEFAULT_LISTEN, DomainSettings
 from orderwire.net.addresses import is_loopback, split_address
 from orderwire.net.deployment import DEFAULT_DOMAIN, address_from_environment
@@ -139,7 +139,7 @@ JOIN_S = 5.0
 )
 @protected
 @zookeeper_options
-@click.option("--json", "as_json", is_flag=True, help="Print the URL as JSON once listening.")
+@json_option("Print the URL as JSON once listening.")
 @END_WITH_INPUT
 def command(
     listen: str,
@@ -152,7 +152,6 @@ def command(
     client_config: dict[str, str],
     members: tuple[str, ...],
     as_json: bool,
-    tied: bool,
     follow: tuple[str, ...] = (),
     metrics_user: str | None = None,
     metrics_only: bool = False,
@@ -196,8 +195,6 @@ def command(
             lakes=lakes,
             table_users=table_users,
         )
-        if tied:
-            end_with_input(asyncio.get_running_loop(), stop)
         console = Console(settings)
         printed = {}
         async with AsyncExitStack() as stack:
@@ -229,10 +226,7 @@ def command(
 
 def _hosts(listen: str, allowed: tuple[str, ...], *, is_protected: bool) -> list[str]:
     """Return the accepted values of the Host header, the one for the printed URL first."""
-    try:
-        host, _ = split_address(listen)
-    except LocalProtocolError as error:
-        raise click.UsageError(f"--listen: {error}") from None
+    host = listen_host(listen)
     for name in allowed:
         if "/" in name or name.count(":") == 1:
             raise click.UsageError(f"--allow-host {name}: give a host name without scheme or port")
@@ -274,7 +268,7 @@ def _discovery(
     tls_ca: Path | None,
     **given: Any,
 ) -> DomainSettings:
-    access = ZookeeperOptions(**{key: given.pop(key) for key in ZookeeperOptions.__struct_fields__})
+    access = taken(ZookeeperOptions, given)
     if not any(given[key] for key in ("address", "bootstrap", "seeds", "zookeeper", "mdns")):
         given["address"] = address_from_environment()
     return DomainSettings(

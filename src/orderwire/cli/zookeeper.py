@@ -1,17 +1,16 @@
 """`orderwire zookeeper`: a ZooKeeper server from the jars that PySpark installs."""
 
 import asyncio
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
 
+from orderwire.cli.options.declaring import Decorator, json_option
 from orderwire.cli.options.protection import credentials, protected
 from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
-from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.cli.shell.running import END_WITH_INPUT, run_until_stopped
 from orderwire.net.addresses import PORT_MAX, is_loopback
 from orderwire.net.monitoring.families import Family, MetricSource, counter, gauge
 from orderwire.net.zookeeper.ensemble import EnsembleMember
@@ -26,7 +25,7 @@ from orderwire.net.zookeeper.server import (
 _LOOK_S = 0.5
 
 
-def heap_option(name: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def heap_option(name: str) -> Decorator:
     """Return the option that sets a managed server's heap."""
     return click.option(
         name,
@@ -57,7 +56,7 @@ def heap_option(name: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]
 @protected
 @END_WITH_INPUT
 @click.option("--ensemble", hidden=True, help="Set by `orderwire up --hosts`.")
-@click.option("--json", "as_json", is_flag=True, help="Print the address as JSON once serving.")
+@json_option("Print the address as JSON once serving.")
 def command(
     port: int,
     host: str,
@@ -68,7 +67,6 @@ def command(
     insecure: bool,
     as_json: bool,
     heap_mib: int = HEAP_MIB,
-    tied: bool = False,
     ensemble: str | None = None,
 ) -> None:
     """Run a standalone ZooKeeper server, optionally with mutual TLS.
@@ -90,8 +88,6 @@ def command(
         )
 
     async def work(stop: asyncio.Event) -> int:
-        if tied:
-            end_with_input(asyncio.get_running_loop(), stop)
         member = None if ensemble is None else msgspec.json.decode(ensemble, type=EnsembleMember)
         settings = ZookeeperServerSettings(
             host=host, port=port, insecure=insecure, tls=tls, heap_mib=heap_mib, ensemble=member

@@ -23,6 +23,7 @@ from orderwire.cli.audit.external import audit_external, external_logs, external
 from orderwire.cli.audit.follow import follow_topic
 from orderwire.cli.options.address import source_argument
 from orderwire.cli.options.client_config import CLIENT_CONFIG, named
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.spark import session
 from orderwire.cli.shell.help import SectionedCommand
@@ -110,12 +111,7 @@ _STYLES = {Verdict.VALID: "green", Verdict.INVALID: "red", Verdict.UNKNOWN: "yel
 @external_options
 @OVERWRITE
 @CLIENT_CONFIG
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print the result as one JSON object; with --follow, one object per line.",
-)
+@json_option("Print the result as one JSON object; with --follow, one object per line.")
 def command(
     source: str,
     engine: str,

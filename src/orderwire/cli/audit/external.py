@@ -1,10 +1,9 @@
 """`orderwire audit` on the logs of another messaging system."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import click
 import pyarrow.parquet as pq
@@ -17,6 +16,7 @@ from orderwire.audit.external.reader import FIELDS, EventFile
 from orderwire.audit.verdict import Verdict
 from orderwire.base.paths import UnsupportedLocationError
 from orderwire.base.tabular.locations import Location, S3Path, locate
+from orderwire.cli.options.declaring import combined
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.spark import session
 from orderwire.cli.shell.output import emit, emit_json, escape_controls
@@ -28,36 +28,33 @@ NAMES_MAX = 20
 """Columns or files that a line of the summary lists."""
 
 
-def external_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that apply only to another system's log."""
-    for option in (
-        click.option(
-            "--allow-duplicates",
-            is_flag=True,
-            help="Accept repeated deliveries in another system's log (at-least-once delivery).",
-        ),
-        click.option("--time-format", metavar="FORMAT", help="strptime format of a log's times."),
-        click.option(
-            "--event",
-            multiple=True,
-            metavar="VALUE=MEANING",
-            help="Read this value of a log's event column as send, deliver or ignore. Repeatable.",
-        ),
-        click.option(
-            "--column",
-            multiple=True,
-            metavar="FIELD=NAME",
-            help=f"Column of a log that holds a field: {', '.join(FIELDS)}. Repeatable.",
-        ),
-        click.option(
-            "--order",
-            multiple=True,
-            type=click.Choice(list(ORDERS), case_sensitive=False),
-            help="Order to check in another system's log. Repeatable.  [default: causal]",
-        ),
-    ):
-        command = option(command)
-    return command
+external_options = combined(
+    click.option(
+        "--order",
+        multiple=True,
+        type=click.Choice(list(ORDERS), case_sensitive=False),
+        help="Order to check in another system's log. Repeatable.  [default: causal]",
+    ),
+    click.option(
+        "--column",
+        multiple=True,
+        metavar="FIELD=NAME",
+        help=f"Column of a log that holds a field: {', '.join(FIELDS)}. Repeatable.",
+    ),
+    click.option(
+        "--event",
+        multiple=True,
+        metavar="VALUE=MEANING",
+        help="Read this value of a log's event column as send, deliver or ignore. Repeatable.",
+    ),
+    click.option("--time-format", metavar="FORMAT", help="strptime format of a log's times."),
+    click.option(
+        "--allow-duplicates",
+        is_flag=True,
+        help="Accept repeated deliveries in another system's log (at-least-once delivery).",
+    ),
+)
+"""Add the options that apply only to another system's log."""
 
 
 def _files_of(source: object) -> SourceFiles:

@@ -6,19 +6,16 @@ from typing import Any
 import click
 
 from orderwire.cli.options.config_file import ConfiguredCommand, parse_toml
+from orderwire.cli.shell.running import END_WITH_INPUT
 
 _SYSTEM = "system"
 """The key that names the subcommand."""
 ANNOUNCES = "orderwire.bridge.announces"
-IS_TIED = "orderwire.bridge.is_tied"
-"""Keys in `Context.meta` of --json and --end-with-input, which `up` gives every service."""
+"""Key in `Context.meta` of --json, which `up` gives every service."""
 
 
-def _service_flag(flag: str, key: str) -> click.Option:
-    def remember(context: click.Context, _option: click.Parameter, value: bool) -> None:
-        context.meta[key] = value
-
-    return click.Option([flag], is_flag=True, hidden=True, expose_value=False, callback=remember)
+def _remember_json(context: click.Context, _option: click.Parameter, value: bool) -> None:
+    context.meta[ANNOUNCES] = value
 
 
 class BridgeCommand(ConfiguredCommand):
@@ -31,8 +28,11 @@ class BridgeCommand(ConfiguredCommand):
         sections = {"Black box and uplink": flags}
         settings["sections"] = sections | (settings.get("sections") or {})
         super().__init__(*arguments, **settings)
-        self.params.append(_service_flag("--json", ANNOUNCES))
-        self.params.append(_service_flag("--end-with-input", IS_TIED))
+        flag = click.Option(
+            ["--json"], is_flag=True, hidden=True, expose_value=False, callback=_remember_json
+        )
+        self.params.append(flag)
+        END_WITH_INPUT(self)
 
     def _read(self, path: Path) -> dict[str, Any]:
         table = super()._read(path)

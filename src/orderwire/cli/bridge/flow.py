@@ -7,11 +7,10 @@ from typing import Any
 import click
 import msgspec
 
-from orderwire.base import (
-    LocalProtocolError,
-)
+from orderwire.base import LocalProtocolError
 from orderwire.base.names import instances, is_name
 from orderwire.cli.bridge.keeping import Keeping, keeps_topics
+from orderwire.cli.options.declaring import taken
 from orderwire.cli.options.persistence import (
     BRIDGE_RECORD_MIB,
     persistent_from_options,
@@ -174,10 +173,10 @@ def carries_topics(function: Callable[..., None]) -> Callable[..., None]:
     @keeps_topics
     @functools.wraps(function)
     def command(*arguments: Any, **given: Any) -> None:
-        keeping = Keeping(**{name: given.pop(name) for name in Keeping.__struct_fields__})
+        keeping = taken(Keeping, given)
         keeping.check()
         given["keeping"] = keeping
-        flow = BridgeFlow(**{name: given.pop(name) for name in BridgeFlow.__struct_fields__})
+        flow = taken(BridgeFlow, given)
         if not flow.has_input and not flow.patterns_out:
             raise click.UsageError("give --in PATTERN, --out PATTERN or both; '**' is every topic")
         if flow.durability and not flow.has_input:

@@ -2,13 +2,13 @@
 
 import math
 import re
-from collections.abc import Callable
 
 import click
 import msgspec
 
 from orderwire.base import NS_PER_S, LocalProtocolError
 from orderwire.cli.bridge.config import BridgeCommand
+from orderwire.cli.options.declaring import combined
 from orderwire.cli.shell.output import progress
 from orderwire.recorder.triggers.syntax import Condition, parse_condition
 
@@ -124,7 +124,7 @@ def _topic_or_filter(text: str, topic_signs: str) -> str | Condition:
     return text
 
 
-_OPTIONS = (
+keeps_topics = combined(
     click.option(
         "--keep",
         multiple=True,
@@ -175,10 +175,4 @@ _OPTIONS = (
         "leave. Default: no limit.",
     ),
 )
-
-
-def keeps_topics(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options of `Keeping`."""
-    for option in reversed(_OPTIONS):
-        command = option(command)
-    return command
+"""Add the options of `Keeping`."""

@@ -13,7 +13,7 @@ from orderwire._compiled import VARIABLE as INTERPRETED_VARIABLE
 from orderwire._compiled import why_interpreted
 from orderwire.base.extras import optional_imports
 from orderwire.base.names import overlap
-from orderwire.cli.bridge.config import ANNOUNCES, IS_TIED
+from orderwire.cli.bridge.config import ANNOUNCES
 from orderwire.cli.bridge.flow import DURABILITIES, BridgeFlow
 from orderwire.cli.bridge.naming import default_name
 from orderwire.cli.bridge.spooling import source_options, with_default_spool
@@ -21,7 +21,6 @@ from orderwire.cli.bridge.supervision import run_supervised
 from orderwire.cli.options.joining import Joining, tell_drop
 from orderwire.cli.options.protection import credentials
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit_json, log_to_stderr, progress
-from orderwire.cli.shell.running import end_with_input
 from orderwire.net.deployment import address_from_environment
 from orderwire.net.monitoring.families import MetricSource
 from orderwire.participant import Fifo, SelectiveTotal
@@ -61,11 +60,9 @@ def run_bridge(joining: Joining, flow: BridgeFlow, create: Callable[[], Adapter]
     if flow.keeping.needs_spool and joining.spool is None:
         raise click.UsageError("--keep and --upload-kbit need a spool: give --spool DIR")
 
-    flags = click.get_current_context().meta
+    announces = click.get_current_context().meta.get(ANNOUNCES)
 
     async def work(stop: asyncio.Event) -> int:
-        if flags.get(IS_TIED):
-            end_with_input(asyncio.get_running_loop(), stop)
         with optional_imports():
             adapter = create()
             named = msgspec.structs.replace(joining, me=name)
@@ -81,7 +78,7 @@ def run_bridge(joining: Joining, flow: BridgeFlow, create: Callable[[], Adapter]
                 if monitor.is_listening:
                     progress(f"serving metrics on http://{monitor.address}/metrics")
         announcing = None
-        if flags.get(ANNOUNCES):
+        if announces:
             http = None if monitor is None else monitor.address
             announcing = asyncio.create_task(_announce(bridge, http))
         try:

@@ -25,15 +25,15 @@ from orderwire.cli.cluster.rotation import rotate_credentials
 from orderwire.cli.cluster.scaling import decommission, rebalance
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.cluster import internal_tls_options, session_option
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.hosts import host_data_option, metadata_of
 from orderwire.cli.options.protection import credentials
 from orderwire.cli.options.server import is_monitored, monitor, server_command
-from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
+from orderwire.cli.options.zookeeper import ZookeeperOptions, ensemble_option, zookeeper_options
 from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import run_until_stopped
 from orderwire.cli.zookeeper import heap_option
-from orderwire.net.addresses import is_bindable, split_address
 from orderwire.net.monitoring.children import CHILD_OPTION, ChildMonitor
 from orderwire.net.monitoring.families import MetricSource
 from orderwire.net.zookeeper.client import ZookeeperClient
@@ -60,15 +60,9 @@ _HEAD = (
 )
 
 
-@click.group()
+@click.group(commands=[recover, rebalance, decommission, rotate_credentials])
 def command() -> None:
     """Run, inspect and recover a replicated broker cluster."""
-
-
-command.add_command(recover)
-command.add_command(rebalance)
-command.add_command(decommission)
-command.add_command(rotate_credentials)
 
 
 @server_command(
@@ -99,11 +93,7 @@ command.add_command(rotate_credentials)
     "distributes batches among replicas (active-active), or every replica accepts writes "
     "(active-active-lanes).",
 )
-@click.option(
-    "--zookeeper",
-    metavar="HOST:PORT,…[/FOLDER]",
-    help="Use this ZooKeeper ensemble instead of starting a server.",
-)
+@ensemble_option("Use this ZooKeeper ensemble instead of starting a server.")
 @click.option(
     "--data",
     type=click.Path(path_type=Path, file_okay=False),
@@ -127,9 +117,7 @@ command.add_command(rotate_credentials)
     metavar="OPTION",
     help="Option for every broker, e.g. --flush=none. Repeatable.",
 )
-@click.option(
-    "--json", "as_json", is_flag=True, help="Print the addresses as JSON once the cluster is ready."
-)
+@json_option("Print the addresses as JSON once the cluster is ready.")
 @heap_option("--zookeeper-heap-mib")
 def up(
     replicas: int,
@@ -239,9 +227,7 @@ def _print_addresses(cluster: LocalCluster, http: dict[str, str], *, as_json: bo
     any_brokers=False,
     help="Address of `orderwire up` on this host; used without --zookeeper and --broker.",
 )
-@click.option(
-    "--zookeeper", metavar="HOST:PORT,…[/FOLDER]", help="The cluster's ZooKeeper connection string."
-)
+@ensemble_option()
 @zookeeper_options
 @click.option(
     "--broker",
@@ -258,7 +244,7 @@ def _print_addresses(cluster: LocalCluster, http: dict[str, str], *, as_json: bo
     help="Print only the summary, and exit with status 1 if a partition is under-replicated or "
     "offline, or a broker's disk is full or hung.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print each broker's status as JSON.")
+@json_option("Print each broker's status as JSON.")
 def status(
     zookeeper: str | None,
     broker: tuple[str, ...],
@@ -287,8 +273,6 @@ def status(
             ensemble = await metadata_of(address)
             if ensemble is None:
                 return await _standalone_status(address, check=check, as_json=as_json)
-            if not is_bindable(split_address(address)[0]):
-                raise click.UsageError(f"run this command on the host of {address}")
         assigned = {}
         if ensemble is not None:
             granted = ZookeeperOptions(**access).access()

@@ -31,15 +31,6 @@ class ReassignmentPlan(Reassignment):
         super().__init__(client, stop, progress)
         self.options = options
 
-    @classmethod
-    async def read(
-        cls, client: ZookeeperClient, options: RunOptions, stop: asyncio.Event
-    ) -> "ReassignmentPlan":
-        """Read the cluster. Raises click.ClickException if no broker is running."""
-        plan = cls(client, options, stop)
-        await plan.load()
-        return plan
-
     async def run(self, placement: Placement, retiring: int | None = None) -> int:
         """Carry out a placement as the options say, and return the exit status."""
         options, targets = self.options, placement.changes()

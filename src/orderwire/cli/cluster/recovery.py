@@ -20,9 +20,10 @@ from orderwire.broker.coordination.layout import BROKER_ID_MAX, CONFIG, REPLICAS
 from orderwire.broker.coordination.recovery import RecoveryRefused
 from orderwire.broker.coordination.recovery_plan import DirectorySummary, RecoveryPlan
 from orderwire.broker.storage.files import lock_directory
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.protection import FILE
-from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
+from orderwire.cli.options.zookeeper import ZookeeperOptions, ensemble_option, zookeeper_options
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, progress
 from orderwire.net.zookeeper.client import ZookeeperClient
@@ -43,11 +44,7 @@ _NODE_ID = click.IntRange(0, BROKER_ID_MAX)
     type=click.Path(path_type=Path, exists=True, file_okay=False),
     help="A broker's data directory (repeat for each broker), or a `cluster up` folder.",
 )
-@click.option(
-    "--zookeeper",
-    metavar="HOST:PORT,…[/FOLDER]",
-    help="The ensemble to write to. Default: the ZooKeeper in the `cluster up` folder.",
-)
+@ensemble_option("The ensemble to write to. Default: the ZooKeeper in the `cluster up` folder.")
 @zookeeper_options
 @click.option("--dry-run", is_flag=True, help="Print the plan and change nothing.")
 @click.option(
@@ -76,7 +73,7 @@ _NODE_ID = click.IntRange(0, BROKER_ID_MAX)
     type=click.IntRange(1, REPLICAS_MAX),
     help="Replication factor that a standalone broker's topics reach as more brokers join.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the plan as JSON.")
+@json_option("Print the plan as JSON.")
 def command(
     data: tuple[Path, ...],
     zookeeper: str | None,

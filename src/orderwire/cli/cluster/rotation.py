@@ -9,6 +9,7 @@ import click
 
 from orderwire.base import LocalProtocolError
 from orderwire.broker.storage.files import DataDirectoryInUse, lock_directory
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, progress
 from orderwire.server.host_record import HostRecord, read_host_record
@@ -25,7 +26,7 @@ from orderwire.server.host_rotation import POLL_S, REQUEST_FILE, STATE_FILE
     required=True,
     help="Directory of `orderwire up --hosts` on this host.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option()
 def rotate_credentials(data: Path, as_json: bool) -> None:
     """Replace the credentials that the hosts of `orderwire up --hosts` share.
 

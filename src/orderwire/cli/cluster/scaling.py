@@ -3,7 +3,6 @@
 import asyncio
 import functools
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from typing import Any
 
 import click
@@ -12,12 +11,12 @@ from orderwire.broker.coordination.balance import TooFewBrokers
 from orderwire.broker.coordination.layout import BROKER_ID_MAX
 from orderwire.cli.cluster.plan import ReassignmentPlan, RunOptions
 from orderwire.cli.options.address import address_option
+from orderwire.cli.options.declaring import json_option, taken
 from orderwire.cli.options.hosts import host_data_option, metadata_of
-from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
+from orderwire.cli.options.zookeeper import ZookeeperOptions, ensemble_option, zookeeper_options
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json
 from orderwire.cli.shell.running import run_until_stopped
-from orderwire.net.addresses import is_bindable, split_address
 from orderwire.net.zookeeper.client import ZookeeperClient
 
 
@@ -27,11 +26,7 @@ def _planning(work: Callable[..., Awaitable[int]]) -> Callable[..., None]:
     @address_option(
         any_brokers=False, help="Address of `orderwire up` on this host; used without --zookeeper."
     )
-    @click.option(
-        "--zookeeper",
-        metavar="HOST:PORT,…[/FOLDER]",
-        help="The cluster's ZooKeeper connection string.",
-    )
+    @ensemble_option()
     @zookeeper_options
     @host_data_option
     @click.option("--dry-run", is_flag=True, help="Print the plan and change nothing.")
@@ -41,20 +36,19 @@ def _planning(work: Callable[..., Awaitable[int]]) -> Callable[..., None]:
         type=click.FloatRange(0, min_open=True),
         help="Stop waiting after this many seconds and exit with status 1. The moves continue.",
     )
-    @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+    @json_option("Print the result as JSON.")
     @functools.wraps(work)
     def command(address: str | None, zookeeper: str | None, **options: Any) -> None:
-        run = RunOptions(**{name: options.pop(name) for name in RunOptions.__struct_fields__})
-        secrets: dict[str, Path | None] = {
-            name: options.pop(name) for name in ZookeeperOptions.__struct_fields__
-        }
+        run = taken(RunOptions, options)
+        secrets = taken(ZookeeperOptions, options)
 
         async def connected(stop: asyncio.Event) -> int:
             ensemble = zookeeper or await _ensemble_of(address)
-            access = ZookeeperOptions(**secrets).access()
-            async with ZookeeperClient(ensemble, access=access) as client:
+            async with ZookeeperClient(ensemble, access=secrets.access()) as client:
                 try:
-                    return await work(await ReassignmentPlan.read(client, run, stop), **options)
+                    plan = ReassignmentPlan(client, run, stop)
+                    await plan.load()
+                    return await work(plan, **options)
                 except TooFewBrokers as error:
                     raise click.ClickException(str(error)) from None
 
@@ -69,8 +63,6 @@ async def _ensemble_of(address: str | None) -> str:
     ensemble = await metadata_of(address)
     if ensemble is None:
         raise click.ClickException(f"{address} has one broker, so there are no replicas to move")
-    if not is_bindable(split_address(address)[0]):
-        raise click.UsageError(f"run this command on the host of {address}")
     return ensemble
 
 

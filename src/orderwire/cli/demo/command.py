@@ -13,6 +13,7 @@ from typing import Any
 import click
 
 from orderwire.base import OrderwireError
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, plain_console, progress
 from orderwire.demo.environment import child_environment
 from orderwire.demo.script import MEMBER_NAMES, ScriptError, read_text
@@ -44,7 +45,7 @@ STEP_SECONDS = 2.0
 @click.option(
     "--seed", default=0, show_default=True, help="Random seed for simulated delay and packet loss."
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
+@json_option("Print the result as one JSON object.")
 def command(
     text_path: Path | None, folder: Path | None, members: int, seed: int, as_json: bool
 ) -> None:

@@ -8,6 +8,7 @@ import click
 import msgspec
 
 from orderwire.base.extras import optional_imports
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, escape_controls
@@ -70,7 +71,7 @@ _UNUSED = (
     help="Seconds to wait for each service or peer.",
 )
 @click.option("--strict", is_flag=True, help="Exit with status 1 for warnings too.")
-@click.option("--json", "as_json", is_flag=True, help="Print the findings as JSON.")
+@json_option("Print the findings as JSON.")
 @joins_group(None)
 def command(
     joining: Joining,

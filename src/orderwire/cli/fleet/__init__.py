@@ -10,12 +10,11 @@ from confluent_kafka import KafkaException
 from orderwire.cli.fleet.enrolment import enrol, revoke
 from orderwire.cli.fleet.fetch import fetch
 from orderwire.cli.fleet.restored import restored
-from orderwire.cli.options.address import address_option
-from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.server_folder import server_option
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json
-from orderwire.cli.topic import REQUEST_SECONDS, Servers
+from orderwire.cli.topic import REQUEST_SECONDS, Servers, servers_options
 from orderwire.recorder.enrolment.access import append_record, create_topic
 from orderwire.records.ingest_groups import GROUP_PREFIX
 from orderwire.records.status.follower import StatusFollower
@@ -38,25 +37,21 @@ def command() -> None:
 @click.argument("name")
 @click.option("--ingest", "is_ingest", is_flag=True, help="NAME is an ingest, not a source.")
 @server_option
-@address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
-@CLIENT_CONFIG
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def retire(
-    name: str, is_ingest: bool, bootstrap: str, client_config: dict[str, str], as_json: bool
-) -> None:
+@servers_options
+@json_option()
+def retire(name: str, is_ingest: bool, servers: Servers, as_json: bool) -> None:
     """Remove a source or an ingest that is no longer in use, until it reports again.
 
     NAME is as on the Fleet page. No message, status record or table is deleted.
     """
-    servers = Servers(bootstrap, client_config)
     try:
         if is_ingest:
             _retire_ingest(servers, name)
         else:
             _retire_source(servers, name)
     except KafkaException as error:
-        reason = error.args[0].str()
-        raise click.ClickException(f"cannot retire {name!r} on {bootstrap}: {reason}") from None
+        message = f"cannot retire {name!r} on {servers.bootstrap}: {error.args[0].str()}"
+        raise click.ClickException(message) from None
     if as_json:
         emit_json({"retired": name})
     else:

@@ -13,8 +13,7 @@ import click
 from confluent_kafka import KafkaException
 
 from orderwire.base.names import is_name, overlap
-from orderwire.cli.options.address import address_option
-from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.persistence import (
     BRIDGE_RECORD_MIB,
     persistent_from_options,
@@ -30,7 +29,7 @@ from orderwire.cli.options.server_folder import (
 from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.shell.names import reader_pattern
 from orderwire.cli.shell.output import emit, emit_json, progress
-from orderwire.cli.topic import Servers
+from orderwire.cli.topic import Servers, servers_options
 from orderwire.net.addresses import split_address
 from orderwire.recorder.enrolment.access import FleetError, RobotAccess, own_topics
 from orderwire.recorder.enrolment.enrolment_file import Enrolment
@@ -73,9 +72,8 @@ def _prefix(_context: click.Context, _argument: click.Parameter, text: str) -> s
     "yet; ingest with --skip-gaps. Default: the brokers' retention.bytes.",
 )
 @server_option
-@address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
-@CLIENT_CONFIG
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@servers_options
+@json_option()
 def enrol(
     prefix: str,
     file: Path,
@@ -83,8 +81,7 @@ def enrol(
     log_mode: str | None,
     record_mib: int | None,
     retention_mib: int | None,
-    bootstrap: str,
-    client_config: dict[str, str],
+    servers: Servers,
     as_json: bool,
 ) -> None:
     """Give a robot a login that can record only the topics below PREFIX.
@@ -98,15 +95,15 @@ def enrol(
     durability = persistent_from_options(
         "persistent", partitions, log_mode, record_mib, BRIDGE_RECORD_MIB
     )
-    login = _login(prefix, client_config)
+    login = _login(prefix, servers.more)
     if (server := given_server()) is None:
         content = "".join(f"{key}={value}\n" for key, value in login.items())
     else:
-        content = _enrolment(server, bootstrap, login).text()
+        content = _enrolment(server, servers.bootstrap, login).text()
         _warn_unless_ingested(server, prefix)
         if not is_given("bootstrap"):
             _await_server(server)
-    with _access("enrol", prefix, Servers(bootstrap, client_config)) as access:
+    with _access("enrol", prefix, servers) as access:
         access.check_new()
         access.create_topics(durability)
         samples_bytes = None if retention_mib is None else retention_mib << 20
@@ -116,7 +113,7 @@ def enrol(
         is_sha_512 = login["sasl.mechanism"] == "SCRAM-SHA-512"
         stored = "SCRAM-SHA-512" if is_sha_512 else "SCRAM-SHA-256"  # also serves PLAIN
         access.create_login(stored, login["sasl.password"])
-        was_open = access.allow_recording(login, client_config.get("sasl.username", ""))
+        was_open = access.allow_recording(login, servers.more.get("sasl.username", ""))
     kafka_topic, status, schemas, _ = own_topics(prefix)
     read = [kafka_topic, status, schemas, *([] if was_open else [ALIASES_TOPIC])]
     if was_open:
@@ -153,25 +150,24 @@ def enrol(
 )
 @click.argument("name")
 @server_option
-@address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
-@CLIENT_CONFIG
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def revoke(name: str, bootstrap: str, client_config: dict[str, str], as_json: bool) -> None:
+@servers_options
+@json_option()
+def revoke(name: str, servers: Servers, as_json: bool) -> None:
     """Delete a robot's login, and turn its ACLs into deny rules, which stop it at once.
 
     NAME is an enrolled prefix or any other user. Its records stay. If it has a certificate, also
     run `orderwire certs --revoke`.
     """
-    if not name or name in ("*", client_config.get("sasl.username")):
+    if not name or name in ("*", servers.more.get("sasl.username")):
         raise click.UsageError(f"cannot revoke {name!r}; name one user other than your own")
-    servers = Servers(bootstrap, client_config)
     with _access("revoke", name, servers) as access, servers.groups() as cluster:
         had_login = access.delete_login(keeps_user=cluster.uses_kraft())
         rules = access.withdraw_rights()
         is_denied = rules is not None and access.is_denied()
         if not (had_login or rules or name in access.sources()):
             raise click.ClickException(
-                f"{bootstrap} has no user {name!r}; check the name, unless it is already revoked"
+                f"{servers.bootstrap} has no user {name!r}; check the name, unless it is already "
+                "revoked"
             )
     if rules is None:
         progress(f"without --authorize, {name!r} could create and change users; review them all")

@@ -7,14 +7,13 @@ import click
 from confluent_kafka import KafkaException
 
 from orderwire.base import NS_PER_S
-from orderwire.cli.options.address import address_option
-from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.server_folder import server_option
-from orderwire.cli.options.times import TIME_HELP, check_window, time_ns, time_text
+from orderwire.cli.options.times import TIME_HELP, check_window, time_option, time_text
 from orderwire.cli.shell.gap_output import gap_json, gap_table, gap_totals, has_only_startups
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
-from orderwire.cli.topic import Servers
+from orderwire.cli.topic import Servers, servers_options
 from orderwire.recorder.enrolment.access import FleetError
 from orderwire.recorder.enrolment.fetch import NAMES_SHOWN, FetchProgress, RobotStatus
 from orderwire.records.requests import PATTERNS_MAX, UploadRequest
@@ -31,17 +30,8 @@ _CLOCK_WARNING_S = 5
     cls=SectionedCommand,
 )
 @click.argument("robot")
-@click.option(
-    "--start",
-    "start_ns",
-    metavar="TIME",
-    callback=time_ns,
-    required=True,
-    help=f"From then. {TIME_HELP}",
-)
-@click.option(
-    "--end", "end_ns", metavar="TIME", callback=time_ns, required=True, help="Until then."
-)
+@time_option("--start", f"From then. {TIME_HELP}", required=True)
+@time_option("--end", "Until then.", required=True)
 @click.option(
     "--topic",
     "topics",
@@ -56,17 +46,15 @@ _CLOCK_WARNING_S = 5
     "follow it while the robot is online.",
 )
 @server_option
-@address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
-@CLIENT_CONFIG
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@servers_options
+@json_option()
 def fetch(
     robot: str,
     start_ns: int,
     end_ns: int,
     topics: tuple[str, ...],
     wait: bool | None,
-    bootstrap: str,
-    client_config: dict[str, str],
+    servers: Servers,
     as_json: bool,
 ) -> None:
     """Upload a window of the topics that a robot's bridge keeps with --keep.
@@ -75,7 +63,6 @@ def fetch(
     uploads nothing twice. Exits with status 1 if the robot lacks any part of the window.
     """
     check_window(start_ns, end_ns)
-    servers = Servers(bootstrap, client_config)
     try:
         with closing(servers.client(StatusFollower)) as follower:
             watched = RobotStatus(robot.strip("/"), follower)
@@ -85,10 +72,8 @@ def fetch(
     except FleetError as error:
         raise click.ClickException(str(error)) from None
     except KafkaException as error:
-        reason = error.args[0].str()
-        raise click.ClickException(
-            f"cannot fetch from {robot!r} on {bootstrap}: {reason}"
-        ) from None
+        message = f"cannot fetch from {robot!r} on {servers.bootstrap}: {error.args[0].str()}"
+        raise click.ClickException(message) from None
     _report(watched, request, result, as_json=as_json)
 
 

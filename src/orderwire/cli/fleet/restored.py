@@ -15,6 +15,7 @@ from orderwire.broker.storage.restored_logins import (
     read_users,
 )
 from orderwire.broker.storage.restores import format_date
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, progress
 
@@ -36,7 +37,7 @@ _DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)
     help="The directory that the restore replaced. Default: any next to --data that has its name "
     "and a suffix.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option()
 def restored(data: Path, replaced: Path | None, as_json: bool) -> None:
     """List the logins that changed between a backup and its restore, and what to do about each.
 

@@ -382,7 +382,7 @@ def command(**given: Any) -> None:
         files.ingest(given)
         return
     with (
-        serving(follow=given["follow"], tied=given["tied"]) as service,
+        serving(follow=given["follow"]) as service,
         session("ingest", given["master"], _ADVICE) as spark,
     ):
         from orderwire.cli.ingest import topics  # imports Spark

@@ -13,7 +13,7 @@ import click
 
 from orderwire.cli.options.server import monitor
 from orderwire.cli.shell import output
-from orderwire.cli.shell.running import become_permanent, end_with_input
+from orderwire.cli.shell.running import become_permanent, end_with_input, is_tied
 from orderwire.net.monitoring.families import Family, MetricSource, by, counter, gauge
 
 if TYPE_CHECKING:
@@ -27,11 +27,11 @@ class IngestService:
         self.stop = threading.Event()
         self.has_ended = False
         """Spark may take long to stop afterwards."""
-        self._progress: Progress | None = None
+        self.progress: Progress | None = None
 
     def report(self, progress: "Progress") -> None:
         """Take the ingest's latest state."""
-        self._progress = progress
+        self.progress = progress
 
     def stop_on_interrupt(self) -> None:
         """Let the first Ctrl-C set `stop`. Call this once Spark has installed its own handler."""
@@ -50,33 +50,18 @@ class IngestService:
         signal.signal(signal.SIGINT, on_interrupt)
         click.get_current_context().call_on_close(lambda: signal.signal(signal.SIGINT, previous))
 
-    @property
-    def expired(self) -> dict[str, int]:
-        """The rows that --keep-days has removed in this run, by table."""
-        return self._progress.expired if self._progress else {}
-
     def unready(self) -> list[str]:
         """Return why records do not reach their tables."""
         if self.has_ended:
             return ["stopping"]
-        if (progress := self._progress) is None:
+        if (progress := self.progress) is None:
             return ["starting"]
         tables = (f"table {name} gets no rows: {why}" for name, why in progress.suspended.items())
         return [*filter(None, [progress.outage]), *tables]
 
-    @property
-    def strays(self) -> dict[str, int]:
-        """The values that this run has stored beside their field's column, by table."""
-        return self._progress.strays if self._progress else {}
-
-    @property
-    def untimed(self) -> dict[str, int]:
-        """The rows of this run to which --time-field gave no time, by table."""
-        return self._progress.untimed if self._progress else {}
-
     def metrics(self) -> list[Family]:
         """Return the lag and the totals of this run, once they are known."""
-        if (progress := self._progress) is None:
+        if (progress := self.progress) is None:
             return []
         from orderwire.pipeline.ingestion.typed.dead_letters import SUFFIX  # imports Spark
 
@@ -98,16 +83,16 @@ class IngestService:
             counter("ingest_stray_values", "Values beside their column.", by("table", strays)),
             counter("ingest_untimed_rows", "Rows without a usable time.", by("table", untimed)),
             counter("ingest_skipped_records", "Records left out.", by("reason", skipped)),
-            counter("ingest_expired_rows", "Rows removed by age.", by("table", self.expired)),
+            counter("ingest_expired_rows", "Rows removed by age.", by("table", progress.expired)),
             counter("ingest_batches", "Batches committed.", progress.batches),
         ]
 
 
 @contextmanager
-def serving(*, follow: bool, tied: bool) -> Iterator[IngestService]:
+def serving(*, follow: bool) -> Iterator[IngestService]:
     """Serve --http from a thread. With `follow`, the first SIGTERM sets the service's `stop`.
 
-    So does the end of standard input for a `tied` ingest, which first prints one line of JSON.
+    So does the end of standard input with --end-with-input, which first prints one line of JSON.
     """
     if follow:
         become_permanent()
@@ -117,9 +102,8 @@ def serving(*, follow: bool, tied: bool) -> Iterator[IngestService]:
     stopping = asyncio.Event()
 
     async def attach() -> dict[str, str]:
-        if tied:
-            end_with_input(loop, stopping)
         with context.scope(cleanup=False):
+            end_with_input(loop, stopping)
             return monitor(MetricSource(service.metrics, service.unready), stopping)
 
     def run_loop() -> None:
@@ -139,6 +123,6 @@ def serving(*, follow: bool, tied: bool) -> Iterator[IngestService]:
         held.callback(loop.call_soon_threadsafe, stopping.set)
         if follow and threading.current_thread() is threading.main_thread():
             held.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, on_sigterm))
-        if tied:
+        if is_tied():
             output.emit_json({"pid": os.getpid(), **addresses})
         yield service

@@ -57,14 +57,15 @@ def ingest(spark: Any, given: Mapping[str, Any], service: IngestService) -> Inge
         skipped = raw.skipped
     with lake.pinned():
         versions = {name: lake.existing(name).version() for name in lake.tables()}
+    latest = service.progress
     return IngestSummary(
         lake=str(lake.root),
         added=added,
         versions=versions,
         skipped=skipped,
-        strays=service.strays,
-        untimed=service.untimed,
-        expired=service.expired,
+        strays=latest.strays if latest else {},
+        untimed=latest.untimed if latest else {},
+        expired=latest.expired if latest else {},
     )
 
 

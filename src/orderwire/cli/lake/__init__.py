@@ -7,16 +7,13 @@ from typing import Any
 
 import click
 import msgspec
-from deltalake.exceptions import DeltaError
-from pyarrow import ArrowException
 from rich.table import Table
 
-from orderwire.base import NS_PER_MS, OrderwireError
+from orderwire.base import NS_PER_MS
 from orderwire.cli.lake import causes, explain, gaps, readings, serve, sql
-from orderwire.cli.lake.empty import no_tables
-from orderwire.cli.options.paths import StoragePath
+from orderwire.cli.lake.opening import lake_option, no_tables, opened_lake
 from orderwire.cli.options.spark import JSON, session
-from orderwire.cli.options.times import TIME_HELP, time_ns
+from orderwire.cli.options.times import TIME_HELP, time_option
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, escape_controls, plain_console, progress
 from orderwire.pipeline.errors import OptionError
@@ -24,33 +21,18 @@ from orderwire.pipeline.maintenance import operations
 from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
 
-_LAKE = click.option(
-    "--lake",
-    "location",
-    default="lake",
-    show_default=True,
-    type=StoragePath(file_okay=False),
-    help="Folder or s3:// URL of the lake.",
-)
 _TABLES = click.option(
     "--table", "tables", multiple=True, help="Only this table. Repeatable. Default: all tables."
 )
 
 
-@click.group()
+@click.group(commands=[gaps.command, explain.command, sql.command, serve.command, causes.command])
 def command() -> None:
     """Query, inspect or maintain a lake, or erase rows from it. Spark needs Java."""
 
 
-command.add_command(gaps.command)
-command.add_command(explain.command)
-command.add_command(sql.command)
-command.add_command(serve.command)
-command.add_command(causes.command)
-
-
 @command.command()
-@_LAKE
+@lake_option()
 @_TABLES
 @JSON
 def status(location: str, tables: tuple[str, ...], as_json: bool) -> None:
@@ -64,7 +46,7 @@ def status(location: str, tables: tuple[str, ...], as_json: bool) -> None:
 
 
 @command.command(cls=SectionedCommand)
-@_LAKE
+@lake_option()
 @_TABLES
 @click.option(
     "--target-mib",
@@ -99,7 +81,7 @@ def optimize(
 
 
 @command.command()
-@_LAKE
+@lake_option()
 @_TABLES
 @click.option(
     "--retain-hours",
@@ -136,7 +118,7 @@ def vacuum(
 
 
 @command.command()
-@_LAKE
+@lake_option()
 @_TABLES
 @JSON
 def repair(location: str, tables: tuple[str, ...], as_json: bool) -> None:
@@ -163,7 +145,7 @@ def _fields(
     cls=SectionedCommand,
     epilog="Example:  orderwire lake erase --lake lake --key meter-17 --verify meter-17",
 )
-@_LAKE
+@lake_option()
 @_TABLES
 @click.option(
     "--key",
@@ -185,12 +167,8 @@ def _fields(
     callback=_fields,
     help="The rows with this value, and undecoded JSON records with such a field. Repeatable.",
 )
-@click.option(
-    "--before",
-    "before_ns",
-    metavar="TIME",
-    callback=time_ns,
-    help=f"Instead of a device, remove all rows whose _time is earlier. {TIME_HELP}",
+@time_option(
+    "--before", f"Instead of a device, remove all rows whose _time is earlier. {TIME_HELP}"
 )
 @readings.options
 @click.option(
@@ -281,15 +259,12 @@ def erase(
 @contextmanager
 def _opened(location: str, names: Sequence[str]) -> Iterator[tuple[Lake, Sequence[str]]]:
     """Yield a lake and the chosen tables, and turn a failure in the block into a message."""
-    try:
-        lake = Lake(location)
+    with opened_lake(location) as lake:
         if not (known := lake.tables()):
             raise no_tables(lake)
         if unknown := [name for name in names if name not in known]:
             raise click.UsageError(f"no table {unknown[0]!r}; the lake has {', '.join(known)}")
         yield lake, names or known
-    except (OrderwireError, DeltaError, ArrowException, OSError) as error:
-        raise click.ClickException(str(error)) from None
 
 
 def _print(results: Mapping[str, Mapping[str, int]], title: str | None) -> None:

@@ -10,9 +10,8 @@ import click
 from msgspec.structs import replace
 
 from orderwire.audit.pages.causes import causes_page
-from orderwire.base import OrderwireError
-from orderwire.cli.lake.empty import no_tables
-from orderwire.cli.lake.gaps import LAKE, report_json, some_names
+from orderwire.cli.lake.gaps import report_json, some_names
+from orderwire.cli.lake.opening import lake_option, no_tables, opened_lake
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.spark import JSON, MASTER, session
 from orderwire.cli.options.times import time_text
@@ -36,7 +35,7 @@ _Item: TypeAlias = dict[str, Any]
 
 
 @click.command("causes", cls=SectionedCommand)
-@LAKE
+@lake_option()
 @click.option("--table", required=True, metavar="NAME", help="The table with the rows to explain.")
 @click.option(
     "--where",
@@ -167,11 +166,8 @@ def _lake_with(location: str, table: str) -> Lake:
     """Open a lake and check that it has the table, to find a wrong name before Spark starts."""
     from orderwire.pipeline.queries.names import table_names
 
-    try:
-        lake = Lake(location)
+    with opened_lake(location) as lake:
         names = set(table_names(lake))
-    except (OrderwireError, OSError) as error:
-        raise click.ClickException(str(error)) from None
     if not names:
         raise no_tables(lake)
     if table not in names:

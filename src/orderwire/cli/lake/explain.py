@@ -5,13 +5,11 @@ import time
 from collections.abc import Iterable
 
 import click
-from deltalake.exceptions import DeltaError
-from pyarrow import ArrowException
 
-from orderwire.base import OrderwireError
-from orderwire.cli.lake.gaps import LAKE, some_names
+from orderwire.cli.lake.gaps import some_names
+from orderwire.cli.lake.opening import lake_option, opened_lake
 from orderwire.cli.options.spark import JSON
-from orderwire.cli.options.times import TIME_HELP, check_window, time_ns
+from orderwire.cli.options.times import TIME_HELP, check_window, time_option
 from orderwire.cli.shell.gap_output import explanation_json, gap_table
 from orderwire.cli.shell.output import emit, emit_json, escape_controls, progress
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, concerns, explained
@@ -33,14 +31,14 @@ def _reason(_context: click.Context, _option: click.Parameter, text: str | None)
 
 
 @click.command("explain")
-@LAKE
+@lake_option()
 @click.option(
     "--source",
     metavar="NAME",
     help="The gaps' source; * matches any text, and '' is the source of plain Kafka records.",
 )
-@click.option("--start", "start_ns", metavar="TIME", callback=time_ns, help=TIME_HELP)
-@click.option("--end", "end_ns", metavar="TIME", callback=time_ns, help="It may be in the future.")
+@time_option("--start", TIME_HELP)
+@time_option("--end", "It may be in the future.")
 @click.option("--reason", metavar="TEXT", callback=_reason, help="Why the interval is missing.")
 @click.option("--withdraw", metavar="ID", help="Remove this explanation instead.")
 @click.option("--list", "lists", is_flag=True, help="Print all explanations instead.")
@@ -68,8 +66,7 @@ def command(
     if adds + lists + (withdraw is not None) != 1:
         raise click.UsageError(usage)
     check_window(start_ns, end_ns)
-    try:
-        lake = Lake(location)
+    with opened_lake(location) as lake:
         if not lake.root.is_dir():
             raise click.UsageError(f"there is no lake at {lake.root}; check --lake")
         if lists:
@@ -80,8 +77,6 @@ def command(
             raise click.UsageError(usage)
         else:
             _print("added", [_add(lake, source, start_ns, end_ns, reason)], as_json=as_json)
-    except (OrderwireError, DeltaError, ArrowException, OSError) as error:
-        raise click.ClickException(str(error)) from None
 
 
 def _add(lake: Lake, source: str, start_ns: int, end_ns: int, reason: str) -> Explanation:

@@ -7,15 +7,12 @@ from typing import Any
 
 import click
 import msgspec
-from deltalake.exceptions import DeltaError
-from pyarrow import ArrowException
 
 from orderwire.audit.pages.timeline import timeline_page
-from orderwire.base import OrderwireError
-from orderwire.cli.lake.empty import no_tables
-from orderwire.cli.options.paths import OVERWRITE, StoragePath, check_output
+from orderwire.cli.lake.opening import lake_option, no_tables, opened_lake
+from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.spark import JSON
-from orderwire.cli.options.times import TIME_HELP, check_window, time_ns, time_text
+from orderwire.cli.options.times import TIME_HELP, check_window, time_option, time_text
 from orderwire.cli.shell.gap_output import gap_json, gap_table, gap_totals, has_only_startups
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
@@ -38,18 +35,10 @@ STARTUPS_LISTED_MAX = 1_000
 """With more, the JSON object and the timeline have one sum per topic."""
 _NAMES_SHOWN = 5
 _NO_SOURCE = ""
-LAKE = click.option(
-    "--lake",
-    "location",
-    default="lake",
-    show_default=True,
-    type=StoragePath(file_okay=False),
-    help="Folder or s3:// URL of the lake.",
-)
 
 
 @click.command("gaps")
-@LAKE
+@lake_option()
 @click.option(
     "--source",
     "sources",
@@ -62,10 +51,8 @@ LAKE = click.option(
     multiple=True,
     help="Only this topic or pattern, with or without a robot's prefix. Repeatable.",
 )
-@click.option(
-    "--start", "start_ns", metavar="TIME", callback=time_ns, help=f"Only from then. {TIME_HELP}"
-)
-@click.option("--end", "end_ns", metavar="TIME", callback=time_ns, help="Only until then.")
+@time_option("--start", f"Only from then. {TIME_HELP}")
+@time_option("--end", "Only until then.")
 @click.option(
     "--html",
     "page",
@@ -94,15 +81,12 @@ def command(
     """
     check_window(start_ns, end_ns)
     check_output(page, overwrite=overwrite)
-    try:
-        lake = Lake(location)
+    with opened_lake(location) as lake:
         report = _selected(lake, sources, topics, start_ns, end_ns)
         result = {"lake": str(lake.root), "start": time_text(start_ns), "end": time_text(end_ns)}
         result |= report_json(report)
         if page is not None:
             page.write_text(timeline_page(result), encoding="utf-8")
-    except (OrderwireError, DeltaError, ArrowException, OSError) as error:
-        raise click.ClickException(str(error)) from None
     if as_json:
         emit_json(result)
     else:

@@ -1,18 +1,17 @@
 """The options of `orderwire lake erase` that select readings of a tag table."""
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from orderwire.cli.options.declaring import combined
 from orderwire.cli.options.times import ZONE, instant_ns, moment, time_ns, time_zone
 from orderwire.cli.shell.output import escape_controls, progress
 
 if TYPE_CHECKING:
     from orderwire.pipeline.erasure.readings import ErasedReadings
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
-_OPTIONS = (
+options = combined(
     click.option(
         "--readings",
         "series",
@@ -46,13 +45,7 @@ _OPTIONS = (
         help="The zone of a TIME without an offset, such as Europe/Berlin. Default: UTC.",
     ),
 )
-
-
-def options(command: _Command) -> _Command:
-    """Add the options, whose values are the arguments of `selected`."""
-    for option in reversed(_OPTIONS):
-        command = option(command)
-    return command
+"""Add the options, whose values are the arguments of `selected`."""
 
 
 def selected(series: tuple[tuple[str, str], ...] = (), **given: Any) -> "ErasedReadings | None":

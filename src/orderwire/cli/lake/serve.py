@@ -12,14 +12,15 @@ import click
 
 from orderwire.base import LocalProtocolError, OrderwireError
 from orderwire.base.extras import optional_imports
+from orderwire.cli.lake.opening import lake_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.dialect import DUCKDB_MIB_MIN, only_mysql
-from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.protection import FILE
 from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
-from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.cli.shell.running import END_WITH_INPUT, run_until_stopped
 from orderwire.net.addresses import is_loopback, join_address, looked_up, split_address
 from orderwire.net.monitoring.families import MetricSource
 from orderwire.net.waiting import first_of
@@ -42,14 +43,7 @@ _DEFAULTS = Limits()
         "Security": "--table-user --brokers",
     },
 )
-@click.option(
-    "--lake",
-    "location",
-    default="lake",
-    show_default=True,
-    type=StoragePath(file_okay=False),
-    help="Folder or s3:// URL of the lake. It need not exist yet.",
-)
+@lake_option("Folder or s3:// URL of the lake. It need not exist yet.")
 @click.option(
     "--listen",
     default="127.0.0.1:3306",
@@ -111,10 +105,10 @@ _DEFAULTS = Limits()
     help="DuckDB's memory for all queries. Default: 1,024.",
 )
 @only_mysql("--dialect")
-@click.option("--json", "as_json", is_flag=True, help="Print the address as JSON once ready.")
+@json_option("Print the address as JSON once ready.")
 @END_WITH_INPUT
 def command(
-    location: str, listen: str, memory_mib: int | None, as_json: bool, tied: bool, **given: Any
+    location: str, listen: str, memory_mib: int | None, as_json: bool, **given: Any
 ) -> None:
     """Serve read-only SQL over MySQL's protocol, for Grafana, Excel or pandas.
 
@@ -156,8 +150,6 @@ def command(
         await server.serve()
 
     async def work(stop: asyncio.Event) -> int:
-        if tied:
-            end_with_input(asyncio.get_running_loop(), stop)
         engine = SqlEngine(lake, limits, memory_mib)
         failure = asyncio.create_task(engine.failure())
         await first_of(serve(engine, stop), asyncio.wait([failure]), stop.wait())

@@ -12,10 +12,9 @@ from click.core import ParameterSource
 
 from orderwire.base import OrderwireError
 from orderwire.base.text import decode_text
-from orderwire.cli.lake.empty import no_tables
 from orderwire.cli.lake.formats import FORMATS
+from orderwire.cli.lake.opening import lake_option, no_tables
 from orderwire.cli.options.dialect import DUCKDB_MIB_MIN
-from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import (
     HEAP_MIB_MIN,
     JSON,
@@ -35,14 +34,7 @@ from orderwire.server.sql.limits import UNLIMITED
 
 @click.command("sql", cls=SectionedCommand)
 @click.argument("query")
-@click.option(
-    "--lake",
-    "location",
-    default="lake",
-    show_default=True,
-    type=StoragePath(file_okay=False),
-    help="Folder or s3:// URL of the lake.",
-)
+@lake_option()
 @click.option(
     "--format",
     "output_format",

@@ -9,6 +9,7 @@ import click
 
 from orderwire.base import OrderwireError
 from orderwire.broker.storage.repair import Decisions, RepairReport, repair_directory
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json
 
 _STATES = {
@@ -74,7 +75,7 @@ def command() -> None:
     callback=_positions,
     help="Let a standalone broker's missing partition continue at this offset. Repeatable.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+@json_option("Print the result as JSON.")
 def repair(
     data: Path,
     topic: str | None,

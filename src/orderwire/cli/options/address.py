@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from orderwire.cli.options.declaring import Decorator
 from orderwire.net.deployment import ADDRESS_VARIABLE
 
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}(/[A-Za-z0-9._-]+)*")
@@ -20,16 +21,12 @@ def require_address(context: click.Context, option: click.Parameter, address: st
     return address
 
 
-def address_option(
-    *names: str, required: bool = False, any_brokers: bool = True, **settings: Any
-) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def address_option(*names: str, any_brokers: bool = True, **settings: Any) -> Decorator:
     """Return the option --address, as an alias if `names` are given.
 
     --brokers is another alias. Pass `any_brokers=False` if the command needs `orderwire up`.
     """
     aliases = ("--address", "--brokers") if any_brokers else ("--address",)
-    if required:
-        settings["callback"] = require_address
     settings.setdefault("help", "Address of `orderwire up`, or of any Kafka brokers.")
     return click.option(
         *names,

@@ -2,9 +2,7 @@
 
 import ssl
 import stat
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
@@ -13,6 +11,7 @@ from orderwire.base import LocalProtocolError
 from orderwire.base.text import decode_text
 from orderwire.broker.security.credentials import Mechanism, check_user, prepared
 from orderwire.broker.security.guard import SecuritySettings
+from orderwire.cli.options.declaring import combined
 from orderwire.cli.options.protection import FILE
 from orderwire.cli.shell.output import progress
 from orderwire.net.renewal import TlsFiles
@@ -143,47 +142,37 @@ def login_options(
     return [*options, "--authorize", *(f"--super-user={each}" for each in super_users)]
 
 
-def security_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of `SecurityOptions`."""
-    for option in (
-        click.option(
-            "--allow-without-acl",
-            is_flag=True,
-            help="Allow all users to access resources that have no ACL.",
-        ),
-        click.option(
-            "--super-user",
-            multiple=True,
-            metavar="User:NAME",
-            help="Principal that is exempt from ACLs. Repeatable.",
-        ),
-        click.option(
-            "--authorize",
-            is_flag=True,
-            help="Enforce ACLs: deny every operation that no ACL allows.",
-        ),
-        click.option(
-            "--users",
-            type=FILE,
-            help="File of NAME=PASSWORD lines (mode 0600): users to create or update at startup.",
-        ),
-        click.option(
-            "--sasl",
-            multiple=True,
-            type=click.Choice([each.value for each in Mechanism]),
-            help="Require SASL authentication with this mechanism. Repeatable.",
-        ),
-        click.option("--tls-key", type=FILE, help="Private key of --tls-cert (PEM)."),
-        click.option(
-            "--tls-cert", type=FILE, help="Server certificate (PEM); enables TLS for clients."
-        ),
-    ):
-        command = option(command)
-    return command
-
-
-def security_of(options: dict[str, Any]) -> SecurityOptions:
-    """Remove the security options from a command's options, and return them."""
-    return SecurityOptions(
-        **{name: options.pop(name) for name in SecurityOptions.__struct_fields__}
-    )
+security_options = combined(
+    click.option(
+        "--tls-cert", type=FILE, help="Server certificate (PEM); enables TLS for clients."
+    ),
+    click.option("--tls-key", type=FILE, help="Private key of --tls-cert (PEM)."),
+    click.option(
+        "--sasl",
+        multiple=True,
+        type=click.Choice([each.value for each in Mechanism]),
+        help="Require SASL authentication with this mechanism. Repeatable.",
+    ),
+    click.option(
+        "--users",
+        type=FILE,
+        help="File of NAME=PASSWORD lines (mode 0600): users to create or update at startup.",
+    ),
+    click.option(
+        "--authorize",
+        is_flag=True,
+        help="Enforce ACLs: deny every operation that no ACL allows.",
+    ),
+    click.option(
+        "--super-user",
+        multiple=True,
+        metavar="User:NAME",
+        help="Principal that is exempt from ACLs. Repeatable.",
+    ),
+    click.option(
+        "--allow-without-acl",
+        is_flag=True,
+        help="Allow all users to access resources that have no ACL.",
+    ),
+)
+"""Add the options of `SecurityOptions`."""

@@ -1,26 +1,21 @@
 """Options of a broker that is a member of a cluster."""
 
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import click
-import msgspec
 
 from orderwire.base import NS_PER_MS
 from orderwire.broker.server.cluster_member import ClusterOptions
 from orderwire.broker.server.history_options import HistoryOptions
+from orderwire.cli.options.declaring import combined
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.protection import FILE, credentials
-from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
+from orderwire.cli.options.zookeeper import ZookeeperOptions, ensemble_option, zookeeper_options
 from orderwire.net.addresses import split_address
 from orderwire.net.zookeeper.access import SESSION_MS_MIN
 
 _MEMBERS_ONLY = (
-    "zookeeper_ca",
-    "zookeeper_cert",
-    "zookeeper_key",
-    "zookeeper_user",
+    *ZookeeperOptions.__struct_fields__,
     "internal_advertise",
     "internal_cert",
     "internal_key",
@@ -31,14 +26,10 @@ _MEMBERS_ONLY = (
 """The options that do not apply to a standalone broker."""
 
 
-class MemberOptions(msgspec.Struct, frozen=True, kw_only=True):
+class MemberOptions(ZookeeperOptions, frozen=True, kw_only=True):
     """The values of the cluster membership options."""
 
     zookeeper: str | None
-    zookeeper_ca: Path | None
-    zookeeper_cert: Path | None
-    zookeeper_key: Path | None
-    zookeeper_user: Path | None
     session_ms: int
     internal_listen: str
     internal_advertise: str | None
@@ -62,12 +53,7 @@ class MemberOptions(msgspec.Struct, frozen=True, kw_only=True):
         return ClusterOptions(
             zookeeper=self.zookeeper,
             session_ns=self.session_ms * NS_PER_MS,
-            access=ZookeeperOptions(
-                zookeeper_ca=self.zookeeper_ca,
-                zookeeper_cert=self.zookeeper_cert,
-                zookeeper_key=self.zookeeper_key,
-                zookeeper_user=self.zookeeper_user,
-            ).access(),
+            access=self.access(),
             internal_host=host,
             internal_port=port,
             internal_advertised=(
@@ -97,64 +83,48 @@ session_option = click.option(
 )
 
 
-def internal_tls_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --internal-cert, --internal-key and --internal-ca."""
-    for option in (
-        click.option(
-            "--internal-ca",
-            type=FILE,
-            help="PEM certificate of the CA that signs the brokers' certificates.",
-        ),
-        click.option("--internal-key", type=FILE, help="PEM private key for --internal-cert."),
-        click.option(
-            "--internal-cert",
-            type=FILE,
-            help="PEM certificate for mutual TLS with the brokers' internal listeners.",
-        ),
-    ):
-        command = option(command)
-    return command
+internal_tls_options = combined(
+    click.option(
+        "--internal-cert",
+        type=FILE,
+        help="PEM certificate for mutual TLS with the brokers' internal listeners.",
+    ),
+    click.option("--internal-key", type=FILE, help="PEM private key for --internal-cert."),
+    click.option(
+        "--internal-ca",
+        type=FILE,
+        help="PEM certificate of the CA that signs the brokers' certificates.",
+    ),
+)
+"""Add --internal-cert, --internal-key and --internal-ca."""
 
 
-def member_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of `MemberOptions`."""
-    for option in (
-        click.option(
-            "--history-client",
-            multiple=True,
-            metavar="KEY=VALUE",
-            help="librdkafka TLS or SASL setting for the history producer. Repeatable.",
-        ),
-        click.option(
-            "--history-topic",
-            metavar="NAME",
-            help="In a cluster, record replication events in this topic for auditing.",
-        ),
-        internal_tls_options,
-        click.option(
-            "--internal-advertise",
-            metavar="HOST:PORT",
-            help="Address advertised to other brokers. Default: the internal listener's address.",
-        ),
-        click.option(
-            "--internal-listen",
-            default="127.0.0.1:0",
-            show_default=True,
-            help="Address of the inter-broker listener.",
-        ),
-        session_option,
-        zookeeper_options,
-        click.option(
-            "--zookeeper",
-            metavar="HOST:PORT,…[/FOLDER]",
-            help="Join the cluster at this ZooKeeper connection string.",
-        ),
-    ):
-        command = option(command)
-    return command
-
-
-def taken(options: dict[str, Any]) -> MemberOptions:
-    """Remove the membership options from a command's options, and return them."""
-    names = MemberOptions.__struct_fields__
-    return MemberOptions(**{name: options.pop(name) for name in names})
+member_options = combined(
+    ensemble_option("Join the cluster at this ZooKeeper connection string."),
+    zookeeper_options,
+    session_option,
+    click.option(
+        "--internal-listen",
+        default="127.0.0.1:0",
+        show_default=True,
+        help="Address of the inter-broker listener.",
+    ),
+    click.option(
+        "--internal-advertise",
+        metavar="HOST:PORT",
+        help="Address advertised to other brokers. Default: the internal listener's address.",
+    ),
+    internal_tls_options,
+    click.option(
+        "--history-topic",
+        metavar="NAME",
+        help="In a cluster, record replication events in this topic for auditing.",
+    ),
+    click.option(
+        "--history-client",
+        multiple=True,
+        metavar="KEY=VALUE",
+        help="librdkafka TLS or SASL setting for the history producer. Repeatable.",
+    ),
+)
+"""Add the options of `MemberOptions`."""

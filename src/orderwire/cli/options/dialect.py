@@ -1,17 +1,14 @@
 """What the commands that run SQL on DuckDB share."""
 
-from collections.abc import Callable
-from typing import Any, TypeVar
-
 import click
 
 from orderwire.cli.options.config_file import StoredOption
+from orderwire.cli.options.declaring import Decorator
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 DUCKDB_MIB_MIN = 64
 
 
-def only_mysql(flag: str) -> Callable[[_Command], _Command]:
+def only_mysql(flag: str) -> Decorator:
     """Add a hidden option for the SQL port's dialect, which the settings of 0.8.0 contain."""
     return click.option(flag, cls=StoredOption, hidden=True, expose_value=False, callback=_check)
 

@@ -1,12 +1,11 @@
 """Options of a participant that can act as a gateway between discovery domains."""
 
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
 
+from orderwire.cli.options.declaring import combined
 from orderwire.cli.options.protection import FILE, credentials
 from orderwire.messaging.discovery.backbone import Backbone
 
@@ -56,45 +55,42 @@ class GatewayOptions(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
 
-def gateway_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of `GatewayOptions`."""
-    for option in (
-        click.option(
-            "--gateway-ca", type=FILE, help="CA certificate (PEM) used to verify backbone members."
-        ),
-        click.option("--gateway-key", type=FILE, help="Private key (PEM) for --gateway-cert."),
-        click.option(
-            "--gateway-cert", type=FILE, help="Certificate (PEM) for mutual TLS on all backbones."
-        ),
-        click.option(
-            "--gateway-advertise",
-            multiple=True,
-            metavar=NAMED,
-            help="Address that other gateways connect to, if it differs from --gateway-listen.",
-        ),
-        click.option(
-            "--gateway-listen",
-            multiple=True,
-            metavar=NAMED,
-            help="Address to listen on for this backbone. Default: a free port on 127.0.0.1.",
-        ),
-        click.option(
-            "--gateway-seed",
-            "gateway_seeds",
-            multiple=True,
-            metavar=NAMED,
-            help="Like --gateway, but join the backbone through a seed gateway. Repeatable.",
-        ),
-        click.option(
-            "--gateway",
-            multiple=True,
-            metavar=NAMED,
-            help="Become a gateway candidate on this backbone (a discovery domain of gateways), "
-            "joining through its bootstrap server. Repeatable.",
-        ),
-    ):
-        command = option(command)
-    return command
+gateway_options = combined(
+    click.option(
+        "--gateway",
+        multiple=True,
+        metavar=NAMED,
+        help="Become a gateway candidate on this backbone (a discovery domain of gateways), "
+        "joining through its bootstrap server. Repeatable.",
+    ),
+    click.option(
+        "--gateway-seed",
+        "gateway_seeds",
+        multiple=True,
+        metavar=NAMED,
+        help="Like --gateway, but join the backbone through a seed gateway. Repeatable.",
+    ),
+    click.option(
+        "--gateway-listen",
+        multiple=True,
+        metavar=NAMED,
+        help="Address to listen on for this backbone. Default: a free port on 127.0.0.1.",
+    ),
+    click.option(
+        "--gateway-advertise",
+        multiple=True,
+        metavar=NAMED,
+        help="Address that other gateways connect to, if it differs from --gateway-listen.",
+    ),
+    click.option(
+        "--gateway-cert", type=FILE, help="Certificate (PEM) for mutual TLS on all backbones."
+    ),
+    click.option("--gateway-key", type=FILE, help="Private key (PEM) for --gateway-cert."),
+    click.option(
+        "--gateway-ca", type=FILE, help="CA certificate (PEM) used to verify backbone members."
+    ),
+)
+"""Add the options of `GatewayOptions`."""
 
 
 def _by_backbone(

@@ -1,33 +1,14 @@
 """The options that export fields of messages as metrics."""
 
-from collections.abc import Callable
-from typing import Any
-
 import click
 
 from orderwire.base import LocalProtocolError
+from orderwire.cli.options.declaring import combined
 from orderwire.cli.options.server import is_monitored
 from orderwire.server.console.gauges.selection import SERIES_MAX, GaugeSelection
 
-
-def gauge_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --gauge, --gauge-list and --gauges-max."""
-    command = click.option(
-        "--gauges-max",
-        type=click.IntRange(1),
-        default=SERIES_MAX,
-        show_default=True,
-        metavar="N",
-        help="Limit on the pairs of a topic and a field that --gauge exports.",
-    )(command)
-    command = click.option(
-        "--gauge-list",
-        "gauge_lists",
-        multiple=True,
-        metavar="PATHS",
-        help="A further list of named readings for --gauge, like ingest's --tag-list. Repeatable.",
-    )(command)
-    return click.option(
+gauge_options = combined(
+    click.option(
         "--gauge",
         "gauges",
         multiple=True,
@@ -35,7 +16,24 @@ def gauge_options(command: Callable[..., Any]) -> Callable[..., Any]:
         help="Export the latest value and the age of this field or tag on --http, for each "
         "stored topic that matches: 'plant/#=celsius,motor.rpm'. 'value' is a payload that is "
         "a bare number. Repeatable.",
-    )(command)
+    ),
+    click.option(
+        "--gauge-list",
+        "gauge_lists",
+        multiple=True,
+        metavar="PATHS",
+        help="A further list of named readings for --gauge, like ingest's --tag-list. Repeatable.",
+    ),
+    click.option(
+        "--gauges-max",
+        type=click.IntRange(1),
+        default=SERIES_MAX,
+        show_default=True,
+        metavar="N",
+        help="Limit on the pairs of a topic and a field that --gauge exports.",
+    ),
+)
+"""Add --gauge, --gauge-list and --gauges-max."""
 
 
 def checked_gauges(gauges: tuple[str, ...], lists: tuple[str, ...] = ()) -> GaugeSelection:

@@ -6,6 +6,7 @@ import click
 import msgspec
 
 from orderwire.base.parsing import UNREADABLE
+from orderwire.net.addresses import is_bindable, split_address
 from orderwire.net.deployment import resolve
 from orderwire.server.hosts import CLUSTER_OPTIONS_FILE
 
@@ -40,4 +41,6 @@ async def metadata_of(address: str) -> str | None:
             f"{address} runs on several hosts; run this command on one of them, with the --data of "
             "its `orderwire up`"
         )
+    if deployment.metadata is not None and not is_bindable(split_address(address)[0]):
+        raise click.UsageError(f"run this command on the host of {address}")
     return deployment.metadata

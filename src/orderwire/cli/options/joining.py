@@ -11,6 +11,7 @@ import msgspec
 
 from orderwire.base import LocalProtocolError
 from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.declaring import combined, taken
 from orderwire.cli.options.gateways import GatewayOptions, gateway_options
 from orderwire.cli.options.paths import StoragePath, holds_data
 from orderwire.cli.options.protection import credentials, protected
@@ -128,14 +129,28 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
         me = self.me or f"cli-{os.getpid()}"
         if secured is not None and not self.me:
             me = secured.identity.qualify(me)
+        create = functools.partial(
+            Participant,
+            me,
+            credentials=secured,
+            insecure=self.insecure,
+            trace=trace,
+            record=self.inputs_path,
+            on_drop=on_drop or tell_drop,
+            brokers=self.brokers,
+            broker_config=self.client_config or None,
+            http=self.http,
+            spool=self.spool,
+            spool_bytes_max=self.spool_mib and self.spool_mib << 20,
+            spool_sync_ms=self.spool_sync_ms,
+        )
         if self.finds_others:
             if self.members:
                 raise click.UsageError(
                     "--member cannot be combined with --bootstrap, --seed or --zookeeper, nor with "
                     "--address or --mdns"
                 )
-            return Participant(
-                me,
+            return create(
                 domain=self.discovery_domain,
                 address=self.address,
                 mdns=self.mdns,
@@ -148,17 +163,6 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
                 data_port=self.data_port,
                 interest_only=self.interest_only,
                 gateway=self.gateways.backbones(insecure=self.insecure),
-                credentials=secured,
-                insecure=self.insecure,
-                trace=trace,
-                record=self.inputs_path,
-                on_drop=on_drop or tell_drop,
-                brokers=self.brokers,
-                broker_config=self.client_config or None,
-                http=self.http,
-                spool=self.spool,
-                spool_bytes_max=self.spool_mib and self.spool_mib << 20,
-                spool_sync_ms=self.spool_sync_ms,
             )
         if self.interest_only or self.gateways.backbones(insecure=True):
             raise click.UsageError(
@@ -175,21 +179,7 @@ class Joining(msgspec.Struct, frozen=True, kw_only=True):
             if name in addresses:
                 raise click.UsageError(f"--member {name!r} is given twice")
             addresses[name] = address
-        return Participant(
-            self.me,
-            members=addresses,
-            credentials=secured,
-            insecure=self.insecure,
-            trace=trace,
-            record=self.inputs_path,
-            on_drop=on_drop or tell_drop,
-            brokers=self.brokers,
-            broker_config=self.client_config or None,
-            http=self.http,
-            spool=self.spool,
-            spool_bytes_max=self.spool_mib and self.spool_mib << 20,
-            spool_sync_ms=self.spool_sync_ms,
-        )
+        return create(members=addresses)
 
 
 def tell_drop(dropped: Dropped) -> None:
@@ -211,7 +201,10 @@ def joins_group(default_order: str | None) -> Callable[[Callable[..., None]], Ca
 
     Without a default the order may be left out.
     """
-    options = (
+    options = combined(
+        gateway_options,
+        zookeeper_options,
+        protected,
         click.option(
             "--me", default="", metavar="NAME", help="Name of this participant. Default: cli-PID."
         ),
@@ -352,15 +345,11 @@ def joins_group(default_order: str | None) -> Callable[[Callable[..., None]], Ca
     def add(function: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(function)
         def command(**given: Any) -> None:
-            own = {name: given.pop(name) for name in GatewayOptions.__struct_fields__}
-            given["gateways"] = GatewayOptions(**own)
-            own = {name: given.pop(name) for name in ZookeeperOptions.__struct_fields__}
-            given["zookeeper_access"] = ZookeeperOptions(**own)
-            shared = {name: given.pop(name) for name in Joining.__struct_fields__ if name in given}
-            function(Joining(**shared), **given)
+            given["gateways"] = taken(GatewayOptions, given)
+            given["zookeeper_access"] = taken(ZookeeperOptions, given)
+            joining = taken(Joining, given)
+            function(joining, **given)
 
-        for option in reversed(options):
-            command = option(command)
-        return gateway_options(zookeeper_options(protected(command)))
+        return options(command)
 
     return add

@@ -1,11 +1,10 @@
 """Options of the commands that write persistent topics."""
 
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
 
 import click
 
+from orderwire.cli.options.declaring import Decorator, combined
 from orderwire.records.durability import (
     MODES,
     PARTITIONS_MAX,
@@ -17,33 +16,33 @@ from orderwire.records.durability import (
     Persistent,
 )
 
-F = TypeVar("F", bound=Callable[..., Any])
 BRIDGE_RECORD_MIB = 32
 """Holds a raw 4K camera frame."""
 
 
-def spreads_topics(function: F) -> F:
-    """Add `--partitions`, `--log-mode` and `--record-mib`."""
-    function = click.option(
-        "--record-mib",
-        type=click.IntRange(1, RECORD_BYTES_LIMIT >> 20),
-        help="Largest record of a persistent topic, in MiB. An existing topic's max.message.bytes "
-        f"also applies. Default: 1, or {BRIDGE_RECORD_MIB} for a bridge.",
-    )(function)
-    function = click.option(
-        "--log-mode",
-        type=click.Choice(MODES),
-        help="Replication mode of a persistent topic that has to be created.",
-    )(function)
-    return click.option(
+spreads_topics = combined(
+    click.option(
         "--partitions",
         type=click.IntRange(1, PARTITIONS_MAX),
         help="Spread a persistent topic by key over at least this many partitions. Default: "
         "append to partition 0.",
-    )(function)
+    ),
+    click.option(
+        "--log-mode",
+        type=click.Choice(MODES),
+        help="Replication mode of a persistent topic that has to be created.",
+    ),
+    click.option(
+        "--record-mib",
+        type=click.IntRange(1, RECORD_BYTES_LIMIT >> 20),
+        help="Largest record of a persistent topic, in MiB. An existing topic's max.message.bytes "
+        f"also applies. Default: 1, or {BRIDGE_RECORD_MIB} for a bridge.",
+    ),
+)
+"""Add `--partitions`, `--log-mode` and `--record-mib`."""
 
 
-def spools(default: str) -> Callable[[F], F]:
+def spools(default: str) -> Decorator:
     """Add the spool's options to `Joining`. `default` describes the default of `--spool`."""
     directory = click.option(
         "--spool",
@@ -63,7 +62,7 @@ def spools(default: str) -> Callable[[F], F]:
         help="Interval between the spool's writes to disk. A longer one wears flash less, and a "
         f"power cut costs that much more. Default: {SPOOL_SYNC_MS_DEFAULT}.",
     )
-    return lambda function: directory(limit(interval(function)))
+    return combined(directory, limit, interval)
 
 
 def persistent_from_options(

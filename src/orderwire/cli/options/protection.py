@@ -1,49 +1,49 @@
 """Options of every command that listens: the domain's TLS files, or --insecure."""
 
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import click
 
 from orderwire.base import LocalProtocolError
+from orderwire.cli.options.declaring import combined
 from orderwire.net.addresses import is_loopback, split_address
 from orderwire.net.tls import Credentials, why_invalid
 
 FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 
 
-def protected(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --tls-cert, --tls-key, --tls-ca and --insecure."""
-    for option in (
-        click.option(
-            "--insecure",
-            is_flag=True,
-            help="Allow listening on a non-loopback address without TLS.",
-        ),
-        click.option(
-            "--tls-ca",
-            type=FILE,
-            help="CA certificate (PEM) used to verify peers.",
-        ),
-        click.option("--tls-key", type=FILE, help="Private key (PEM) for --tls-cert."),
-        click.option(
-            "--tls-cert",
-            type=FILE,
-            help="Certificate (PEM) from `orderwire certs`. Enables encryption.",
-        ),
-    ):
-        command = option(command)
-    return command
+protected = combined(
+    click.option(
+        "--tls-cert",
+        type=FILE,
+        help="Certificate (PEM) from `orderwire certs`. Enables encryption.",
+    ),
+    click.option("--tls-key", type=FILE, help="Private key (PEM) for --tls-cert."),
+    click.option(
+        "--tls-ca",
+        type=FILE,
+        help="CA certificate (PEM) used to verify peers.",
+    ),
+    click.option(
+        "--insecure",
+        is_flag=True,
+        help="Allow listening on a non-loopback address without TLS.",
+    ),
+)
+"""Add --tls-cert, --tls-key, --tls-ca and --insecure."""
+
+
+def listen_host(listen: str) -> str:
+    """Return the host of --listen. Raises click.UsageError."""
+    try:
+        return split_address(listen)[0]
+    except LocalProtocolError as error:
+        raise click.UsageError(f"--listen: {error}") from None
 
 
 def check_listen(listen: str, *, is_protected: bool) -> None:
     """Reject an unprotected listener that is not on loopback. Raises click.UsageError."""
-    try:
-        host, _ = split_address(listen)
-    except LocalProtocolError as error:
-        raise click.UsageError(f"--listen: {error}") from None
-    if not is_protected and not is_loopback(host):
+    if not is_loopback(listen_host(listen)) and not is_protected:
         raise click.UsageError(
             f"--listen {listen} is reachable from other machines, and without TLS this listener "
             "neither encrypts nor authenticates: listen on 127.0.0.1, give --tls-cert, --tls-key "

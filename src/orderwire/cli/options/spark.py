@@ -3,17 +3,17 @@
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
+from orderwire.cli.options.declaring import Decorator, combined, json_option
 from orderwire.cli.shell.output import EXIT_FAILED, progress
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 _TWO_TASKS = "local[2]"
 _MEMORY_KEY = "orderwire.spark.memory_mib"
 HEAP_MIB_MIN = 512
@@ -23,10 +23,10 @@ _MASTER = click.option(
     show_default=True,
     help="Spark master URL: local[N] or spark://HOST:PORT. On one core, the default is local[1].",
 )
-JSON = click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
+JSON = json_option("Print the result as one JSON object.")
 
 
-def session_options(memory_mib_min: int, memory_help: str) -> Callable[[_Command], _Command]:
+def session_options(memory_mib_min: int, memory_help: str) -> Decorator:
     """Add --master, and --memory-mib, which `session` applies."""
     memory = click.option(
         "--memory-mib",
@@ -35,7 +35,7 @@ def session_options(memory_mib_min: int, memory_help: str) -> Callable[[_Command
         callback=lambda context, _option, value: context.meta.update({_MEMORY_KEY: value}),
         help=memory_help,
     )
-    return lambda command: _MASTER(memory(command))
+    return combined(_MASTER, memory)
 
 
 MASTER = session_options(
@@ -80,13 +80,11 @@ def session(
     advice: Mapping[str, str] | None = None,
     *,
     failure_is_usage: bool = False,
-    more: Mapping[str, str] | None = None,
 ) -> Iterator[Any]:
     """Start a SparkSession for a command; end the command with one sentence when the work fails.
 
     `advice` adds a way forward per error class. Invalid arguments raise click.UsageError, and
     so does every failure with `failure_is_usage`, for commands whose status 1 is a verdict.
-    `more` is as in `SessionSettings`.
     """
     from orderwire.pipeline.spark.failures import FAILURES, cause_of
     from orderwire.pipeline.spark.session import SessionSettings, spark_session
@@ -94,7 +92,7 @@ def session(
     progress("starting Spark …")
     logging.getLogger().addFilter(_is_not_from_py4j)
     master = chosen_master(master)
-    chosen = {**(more or {}), "spark.master": master}
+    chosen = {"spark.master": master}
     settings = SessionSettings(name=f"orderwire-{name}", master=master, more=chosen)
     if memory_mib := given_memory_mib():
         # Even the default size must replace that of Spark's own settings.

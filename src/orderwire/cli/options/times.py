@@ -2,11 +2,13 @@
 
 import re
 from datetime import UTC, datetime, timedelta, tzinfo
+from typing import Any
 
 import click
 
 from orderwire.base import NS_PER_MS, NS_PER_S, NS_PER_US
 from orderwire.base.timestamps import parse_iso, zone_named
+from orderwire.cli.options.declaring import Decorator
 
 TIME_HELP = "TIME is ISO 8601, in UTC unless it has an offset, or milliseconds since 1970."
 ZONE = "orderwire.time_zone"
@@ -37,6 +39,12 @@ def time_ns(context: click.Context, _option: click.Parameter, text: str | None) 
         raise click.BadParameter(
             f"{text!r} is neither a time such as 2024-03-09T10:00:00Z nor milliseconds since 1970"
         ) from None
+
+
+def time_option(flag: str, help: str, **settings: Any) -> Decorator:
+    """Return an option for a TIME. The command receives --start, for example, as `start_ns`."""
+    name = f"{flag.removeprefix('--')}_ns"
+    return click.option(flag, name, metavar="TIME", callback=time_ns, help=help, **settings)
 
 
 def instant_ns(

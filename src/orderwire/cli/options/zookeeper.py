@@ -1,14 +1,13 @@
 """Options for a ZooKeeper ensemble that requires TLS, a client certificate or a user."""
 
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
 
 from orderwire.base import LocalProtocolError
 from orderwire.base.text import decode_text
+from orderwire.cli.options.declaring import Decorator, combined
 from orderwire.cli.options.protection import FILE
 from orderwire.net.zookeeper.access import ZookeeperAccess
 
@@ -39,19 +38,21 @@ class ZookeeperOptions(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def zookeeper_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of `ZookeeperOptions`."""
-    for option in (
-        click.option(
-            "--zookeeper-user",
-            type=FILE,
-            help="File with USER:PASSWORD for ZooKeeper. Znodes are restricted to this user.",
-        ),
-        click.option("--zookeeper-key", type=FILE, help="Private key of --zookeeper-cert (PEM)."),
-        click.option("--zookeeper-cert", type=FILE, help="Client certificate for ZooKeeper (PEM)."),
-        click.option(
-            "--zookeeper-ca", type=FILE, help="CA certificate of ZooKeeper (PEM); enables TLS."
-        ),
-    ):
-        command = option(command)
-    return command
+def ensemble_option(help: str = "The cluster's ZooKeeper connection string.") -> Decorator:
+    """Return --zookeeper, for the metadata of brokers."""
+    return click.option("--zookeeper", metavar="HOST:PORT,…[/FOLDER]", help=help)
+
+
+zookeeper_options = combined(
+    click.option(
+        "--zookeeper-ca", type=FILE, help="CA certificate of ZooKeeper (PEM); enables TLS."
+    ),
+    click.option("--zookeeper-cert", type=FILE, help="Client certificate for ZooKeeper (PEM)."),
+    click.option("--zookeeper-key", type=FILE, help="Private key of --zookeeper-cert (PEM)."),
+    click.option(
+        "--zookeeper-user",
+        type=FILE,
+        help="File with USER:PASSWORD for ZooKeeper. Znodes are restricted to this user.",
+    ),
+)
+"""Add the options of `ZookeeperOptions`."""

@@ -17,6 +17,7 @@ import msgspec
 from orderwire.base import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
 from orderwire.base.parsing import UNREADABLE
 from orderwire.base.text import is_utf8
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.decoding import DisplayDecoder
 from orderwire.cli.shell.help import SectionedCommand
@@ -304,7 +305,7 @@ def _stop_on_closed_output(stop: asyncio.Event) -> Iterator[None]:
 @click.option(
     "--watch", "watching", is_flag=True, help="Show discovered participants and their topics."
 )
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+@json_option("Print one JSON object per line.")
 def command(
     joining: Joining,
     patterns: tuple[str, ...],

@@ -10,9 +10,10 @@ import msgspec
 from orderwire.base.extras import optional_imports
 from orderwire.base.paths import local_path
 from orderwire.base.patterns import Patterns
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.joining import Joining, joins_group, tell_drop
 from orderwire.cli.options.paths import OVERWRITE, check_output
-from orderwire.cli.options.times import TIME_HELP, time_ns
+from orderwire.cli.options.times import TIME_HELP, time_option
 from orderwire.cli.record.robot_topics import RobotTopics, one_robot
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.mcap_files import McapRecorder
@@ -55,16 +56,8 @@ _NOT_MISSED = ("unclaimed", "unsent", "unconfirmed")
     callback=one_robot,
     help="Record only the robot with this bridge prefix, under its own topic names, such as /tf.",
 )
-@click.option(
-    "--start",
-    "start_ns",
-    metavar="TIME",
-    callback=time_ns,
-    help=f"Save the log from this time on, by default until now. {TIME_HELP}",
-)
-@click.option(
-    "--end", "end_ns", metavar="TIME", callback=time_ns, help="Save the log before this time."
-)
+@time_option("--start", f"Save the log from this time on, by default until now. {TIME_HELP}")
+@time_option("--end", "Save the log before this time.")
 @click.option(
     "--scan-all",
     is_flag=True,
@@ -72,7 +65,7 @@ _NOT_MISSED = ("unclaimed", "unsent", "unconfirmed")
     "status records and on the brokers' time index.",
 )
 @OVERWRITE
-@click.option("--json", "as_json", is_flag=True, help="Print the summary as a JSON object.")
+@json_option("Print the summary as a JSON object.")
 def command(
     joining: Joining,
     file: str,

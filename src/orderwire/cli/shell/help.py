@@ -7,7 +7,7 @@ affects only the text: parsing, configuration files and shell completion see eve
 
 import copy
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
@@ -156,37 +156,10 @@ class SectionedCommand(click.Command):
     """
 
     def __init__(
-        self,
-        name: str | None,
-        context_settings: dict[str, Any] | None = None,
-        callback: Callable[..., Any] | None = None,
-        params: list[click.Parameter] | None = None,
-        help: str | None = None,
-        epilog: str | None = None,
-        short_help: str | None = None,
-        options_metavar: str | None = "[OPTIONS]",
-        add_help_option: bool = True,
-        no_args_is_help: bool = False,
-        hidden: bool = False,
-        deprecated: bool | str = False,
-        *,
-        sections: Mapping[str, str] | None = None,
+        self, *arguments: Any, sections: Mapping[str, str] | None = None, **settings: Any
     ) -> None:
         """The other parameters are those of `click.Command`."""
-        super().__init__(
-            name,
-            context_settings,
-            callback,
-            params,
-            help,
-            epilog,
-            short_help,
-            options_metavar,
-            add_help_option,
-            no_args_is_help,
-            hidden,
-            deprecated,
-        )
+        super().__init__(*arguments, **settings)
         self._sections = sections or {}
         self.brief: Brief | None = None
         """What `--help` shows; None if it shows everything."""

@@ -36,16 +36,23 @@ _FAILURES = (
 )
 """Errors after which the same command may succeed. A service manager restarts their status."""
 
+_IS_TIED = "orderwire.is_tied"
+"""Key in `Context.meta`."""
 END_WITH_INPUT = click.option(
-    "--end-with-input", "tied", is_flag=True, hidden=True, help="Exit when standard input closes."
+    "--end-with-input",
+    is_flag=True,
+    hidden=True,
+    expose_value=False,
+    callback=lambda context, _option, value: context.meta.update({_IS_TIED: value}),
+    help="Exit when standard input closes.",
 )
 
 
 def run_until_stopped(work: Callable[[asyncio.Event], Coroutine[Any, Any, int]]) -> None:
     """Run `work(stop)` and exit with its status. Ctrl-C or SIGTERM sets `stop`; a second kills.
 
-    An error that can pass with time is reported as a failure, and any other OrderwireError as a
-    usage error.
+    `END_WITH_INPUT` can set it too. An error that can pass with time is reported as a failure, and
+    any other OrderwireError as a usage error.
     """
 
     async def run() -> int:
@@ -59,6 +66,7 @@ def run_until_stopped(work: Callable[[asyncio.Event], Coroutine[Any, Any, int]])
 
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, on_signal)
+        end_with_input(loop, stop)
         return await work(stop)
 
     try:
@@ -86,11 +94,18 @@ def become_permanent() -> None:
             _LOG.warning("cannot create this service's own temporary folder: %s", error)
 
 
+def is_tied() -> bool:
+    """Return whether the running command was given --end-with-input."""
+    context = click.get_current_context(silent=True)
+    return context is not None and bool(context.meta.get(_IS_TIED))
+
+
 def end_with_input(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
-    """Set `stop` once the process that holds standard input open has closed it or exited."""
+    """With --end-with-input, set `stop` once the holder of standard input closes it or exits."""
 
     def ended() -> None:
         loop.remove_reader(sys.stdin.fileno())
         stop.set()
 
-    loop.add_reader(sys.stdin.fileno(), ended)
+    if is_tied():
+        loop.add_reader(sys.stdin.fileno(), ended)

@@ -19,8 +19,10 @@ from orderwire.base.sizes import size_text
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.options.address import address_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.declaring import json_option
+from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.paths import OVERWRITE, check_output
-from orderwire.cli.options.times import TIME_HELP, time_ns
+from orderwire.cli.options.times import TIME_HELP, time_option
 from orderwire.cli.shell.decoding import DisplayDecoder
 from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
@@ -87,17 +89,15 @@ class Servers(msgspec.Struct, frozen=True):
             raise click.ClickException(f"{self.bootstrap}: {error}") from None
 
 
-def _servers(function: Wrapped) -> Wrapped:
+def servers_options(function: Wrapped) -> Wrapped:
+    """Add --address and --client-config, which the command receives as `servers`."""
+
     @functools.wraps(function)
     def wrapped(*arguments: Any, bootstrap: str, client_config: dict[str, str], **rest: Any) -> Any:
         return function(*arguments, servers=Servers(bootstrap, client_config), **rest)
 
     option = address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
     return option(CLIENT_CONFIG(wrapped))
-
-
-def _json(function: Wrapped) -> Wrapped:
-    return click.option("--json", "as_json", is_flag=True, help="Print JSON.")(function)
 
 
 def _api() -> Any:
@@ -148,16 +148,6 @@ def _topic(admin: Any, servers: Servers, topic: str) -> Any:
     if found is None:
         raise click.ClickException(f"{servers.bootstrap} has no topic {topic!r}")
     return found
-
-
-def _settings(configs: tuple[str, ...]) -> dict[str, str]:
-    settings = {}
-    for text in configs:
-        key, equals, value = text.partition("=")
-        if not equals:
-            raise click.UsageError(f"--config is {text!r}; expected KEY=VALUE")
-        settings[key] = value
-    return settings
 
 
 def _configs(admin: Any, topic: str) -> dict[str, str]:
@@ -225,8 +215,8 @@ def command() -> None:
     metavar="KEY=VALUE",
     help="Topic setting, such as retention.ms=60000. Repeatable.",
 )
-@_servers
-@_json
+@servers_options
+@json_option()
 def create(
     topic: str,
     partitions: int,
@@ -236,7 +226,7 @@ def create(
     as_json: bool,
 ) -> None:
     """Create a topic."""
-    settings = _settings(configs)
+    settings = pairs(configs, "--config")
     copies = _BROKERS_DEFAULT if replication is None else replication
     new = _api().NewTopic(topic, partitions, copies, config=settings)
     admin = _admin(servers)
@@ -255,8 +245,8 @@ def create(
     is_flag=True,
     help="Show the disk space of one replica of each topic, and list the largest first.",
 )
-@_servers
-@_json
+@servers_options
+@json_option()
 def list_(servers: Servers, as_json: bool, with_sizes: bool = False) -> None:
     """List all topics."""
     admin = _admin(servers)
@@ -279,8 +269,8 @@ def list_(servers: Servers, as_json: bool, with_sizes: bool = False) -> None:
 
 @command.command(epilog="Example:  orderwire topic describe frames", cls=SectionedCommand)
 @_topic_argument
-@_servers
-@_json
+@servers_options
+@json_option()
 def describe(topic: str, servers: Servers, as_json: bool) -> None:
     """Show a topic's partitions, offsets, sizes and configuration."""
     topic = _existing(servers, topic)
@@ -324,8 +314,8 @@ def describe(topic: str, servers: Servers, as_json: bool) -> None:
 @click.option(
     "--reset", multiple=True, metavar="KEY", help="Setting to return to its default. Repeatable."
 )
-@_servers
-@_json
+@servers_options
+@json_option()
 def alter(
     topic: str, configs: tuple[str, ...], reset: tuple[str, ...], servers: Servers, as_json: bool
 ) -> None:
@@ -335,7 +325,7 @@ def alter(
     seconds, even if nothing has read them. After a restore or a move of the data directory,
     retention.ms counts from then, and deletes nothing in the first hour; use delete-records.
     """
-    settings = _settings(configs)
+    settings = pairs(configs, "--config")
     if not (settings or reset):
         raise click.UsageError("nothing to change; pass --config KEY=VALUE or --reset KEY")
     if both := sorted(settings.keys() & reset):
@@ -375,12 +365,8 @@ def alter(
     cls=SectionedCommand,
 )
 @_topic_argument
-@click.option(
-    "--before",
-    "before_ns",
-    metavar="TIME",
-    callback=time_ns,
-    help=f"Delete up to the first record with this or a later timestamp. {TIME_HELP}",
+@time_option(
+    "--before", f"Delete up to the first record with this or a later timestamp. {TIME_HELP}"
 )
 @click.option(
     "--before-offset",
@@ -389,8 +375,8 @@ def alter(
 )
 @click.option("--all", "everything", is_flag=True, help="Delete all records.")
 @click.option("--partition", type=int, help="Delete from this partition only.")
-@_servers
-@_json
+@servers_options
+@json_option()
 def delete_records(
     topic: str,
     before_ns: int | None,
@@ -456,8 +442,8 @@ def _offsets(admin: Any, topic: str, indexes: list[int], spec: Any) -> dict[int,
 
 @command.command(epilog="Example:  orderwire topic delete frames", cls=SectionedCommand)
 @_topic_argument
-@_servers
-@_json
+@servers_options
+@json_option()
 def delete(topic: str, servers: Servers, as_json: bool) -> None:
     """Delete a topic and all its messages."""
     admin = _admin(servers)
@@ -479,8 +465,8 @@ def delete(topic: str, servers: Servers, as_json: bool) -> None:
     multiple=True,
     help="Remove this alias, as the list prints it. No message is deleted. Repeatable.",
 )
-@_servers
-@_json
+@servers_options
+@json_option()
 def aliases(removed: tuple[str, ...], servers: Servers, as_json: bool) -> None:
     """List or remove the names that writers have registered for Kafka topics.
 
@@ -560,8 +546,8 @@ def _remove_aliases(servers: Servers, names: tuple[str, ...]) -> None:
     show_default=True,
     help="Compression codec for record batches.",
 )
-@_servers
-@_json
+@servers_options
+@json_option()
 def write(
     topic: str,
     source: BinaryIO,
@@ -637,8 +623,8 @@ def _pieces(source: BinaryIO, message_bytes: int | None) -> Iterator[tuple[bytes
 )
 @click.option("--raw", is_flag=True, help="Do not decode Protobuf and ROS 2 messages.")
 @OVERWRITE
-@_servers
-@_json
+@servers_options
+@json_option()
 def read(
     topic: str,
     partition: int | None,

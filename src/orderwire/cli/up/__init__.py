@@ -11,23 +11,18 @@ from click.core import ParameterSource
 from orderwire.broker.cluster.health import summary
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.options.broker_security import DEFAULT_SUPER_USER, login_options, read_users
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.dialect import only_mysql
 from orderwire.cli.options.gauges import checked_gauges, gauge_options
 from orderwire.cli.options.protection import FILE, check_listen, credentials, protected
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json, progress
-from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.cli.shell.running import END_WITH_INPUT, run_until_stopped
 from orderwire.cli.up.bridges import checked_bridges
 from orderwire.cli.up.ingests import checked_ingests
 from orderwire.cli.up.sql import checked_sql
-from orderwire.net.addresses import (
-    is_loopback,
-    is_wildcard,
-    join_address,
-    looked_up,
-    split_address,
-)
+from orderwire.net.addresses import is_loopback, is_wildcard, join_address, looked_up, split_address
 from orderwire.net.deployment import ADDRESS_VARIABLE, Deployment
 from orderwire.net.waiting import first_of
 from orderwire.net.zookeeper.access import ZookeeperAccess
@@ -156,7 +151,7 @@ GAUGE_FILE = "gauges.json"
 )
 @gauge_options
 @END_WITH_INPUT
-@click.option("--json", "as_json", is_flag=True, help="Print the addresses as JSON once ready.")
+@json_option("Print the addresses as JSON once ready.")
 def command(
     data: Path,
     replicas: int | None,
@@ -171,7 +166,6 @@ def command(
     web: str = CONSOLE_LISTEN,
     no_web: bool = False,
     web_options: tuple[str, ...] = (),
-    tied: bool = False,
     hosts: str | None = None,
     ingest_files: tuple[Path, ...] = (),
     authorize: bool = False,
@@ -217,8 +211,6 @@ def command(
         )
 
     async def work(stop: asyncio.Event) -> int:
-        if tied:
-            end_with_input(asyncio.get_running_loop(), stop)
         split_address(web)
         listed: tuple[str, ...] = ()
         own = listen
