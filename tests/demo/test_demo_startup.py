@@ -11,8 +11,7 @@ import pytest
 from click.testing import CliRunner
 from polling import DEADLINE_S
 
-from orderwire.cli.demo import display
-from orderwire.cli.demo.command import _create_folder, command
+from orderwire.cli.demo import _create_folder, command, display
 from orderwire.demo.children import Child
 from orderwire.demo.environment import child_environment
 from orderwire.server.service import ChildError

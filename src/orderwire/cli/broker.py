@@ -31,6 +31,7 @@ from orderwire.cli.options.declaring import Decorator, json_option, taken
 from orderwire.cli.options.listeners import LISTENER_OPTION, Settings, listeners_of, parse_address
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.server import is_monitored, monitor, server_command
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, progress
 from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input
@@ -277,7 +278,7 @@ def command(
     refusal = check_configs(defaults)
     if refusal is not None:
         raise click.UsageError(f"--topic-config: {refusal.message}")
-    try:
+    with reported_as(click.UsageError, LocalProtocolError, ValueError):
         joined = taken(MemberOptions, member).joined(insecure=insecure)
         tls = secured.tls()
         groups = GroupSettings(
@@ -289,8 +290,6 @@ def command(
             consumer_heartbeat_interval_ns=member["group_consumer_heartbeat_interval_ms"]
             * NS_PER_MS,
         )
-    except (LocalProtocolError, ValueError) as error:
-        raise click.UsageError(str(error)) from None
     allow_single_member = "min.insync.replicas" not in defaults
     if joined is not None:
         defaults.setdefault("min.insync.replicas", "2")
@@ -314,10 +313,8 @@ def command(
             id_expiration_ms=member["transactional_id_expiration_ms"],
         ),
     )
-    try:
+    with reported_as(click.UsageError, msgspec.ValidationError, prefix="--limit: "):
         limits = msgspec.convert(pairs(limit, "--limit"), BrokerLimits, strict=False)
-    except msgspec.ValidationError as error:
-        raise click.UsageError(f"--limit: {error}") from None
     told = None if advertise is None else parse_address(advertise, "--advertise")
 
     async def run() -> int:
@@ -374,11 +371,9 @@ def command(
     sys.setswitchinterval(0.00025)
     gc.freeze()  # a full collection blocks the event loop; spare it the imported modules
     gc.set_threshold(2_000, 20, 25)  # and run one only per million new objects
-    try:
-        with asyncio.Runner(loop_factory=loop_factory(loop)) as runner:
-            sys.exit(runner.run(run()))
-    except (OrderwireError, OSError) as error:
-        raise click.ClickException(str(error)) from error
+    runner = asyncio.Runner(loop_factory=loop_factory(loop))
+    with reported_as(click.ClickException, OrderwireError, OSError), runner:
+        sys.exit(runner.run(run()))
 
 
 def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop] | None:

@@ -6,6 +6,7 @@ import click
 
 from orderwire.base import LocalProtocolError
 from orderwire.base.patterns import Pattern
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.names import warn_of_literal_wildcards
 from orderwire.cli.shell.output import emit
 from orderwire.net.identity import Identity
@@ -83,7 +84,7 @@ def command(
             _renew_all(directory, days)
         return
     hosts = tuple(dict.fromkeys((*hosts, *LOOPBACK_HOSTS)))
-    try:
+    with reported_as(click.UsageError, LocalProtocolError, OSError):
         for pattern in (*publish, *subscribe):
             Pattern(pattern)
             warn_of_literal_wildcards(pattern)
@@ -99,16 +100,12 @@ def command(
             identity = limited if publish or subscribe else None
             cert, key = authority.issue(name, identity=identity, hosts=hosts, days=days)
             emit(f"created {cert} and {key}")
-    except (LocalProtocolError, OSError) as error:
-        raise click.UsageError(str(error)) from None
 
 
 def _renew_all(directory: Path, days: int) -> None:
-    try:
+    with reported_as(click.UsageError, LocalProtocolError, OSError):
         authority = Authority(directory, may_have_expired=True)
         renewal = authority.renew_all(days=days)
-    except (LocalProtocolError, OSError) as error:
-        raise click.UsageError(str(error)) from None
     for path, end in renewal.renewed.items():
         emit(f"renewed {path} until {end:%Y-%m-%d}")
     for name in renewal.revoked:
@@ -121,7 +118,7 @@ def _renew_all(directory: Path, days: int) -> None:
 def _change(
     directory: Path, names: tuple[str, ...], days: int, *, renew: bool, revoke: bool
 ) -> None:
-    try:
+    with reported_as(click.UsageError, LocalProtocolError, OSError):
         authority = Authority(directory)
         for name in names:  # an unknown name changes no file
             authority.certificates_of(name)
@@ -131,7 +128,5 @@ def _change(
             if renew:
                 cert, key = authority.renew(name, days=days)
                 emit(f"renewed {cert} and {key}")
-    except (LocalProtocolError, OSError) as error:
-        raise click.UsageError(str(error)) from None
     if revoke:
         emit(f"copy {authority.crl} next to the CA certificate on every host")

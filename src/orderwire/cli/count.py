@@ -15,6 +15,7 @@ from orderwire.cli.options.address import source_argument
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON, MASTER, session
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit_json, plain_console, progress
 from orderwire.pipeline.analysis.text_count import TextCounts, count_text, total
@@ -69,10 +70,8 @@ def command(
     """
     found = _TOPIC.fullmatch(source)
     lake_folder = locate(StoragePath().convert(source, None, None))
-    try:
+    with reported_as(click.ClickException, OSError, prefix=f"cannot read {source}: "):
         known = found is not None or (topic is not None and lake_folder.is_dir())
-    except OSError as error:
-        raise click.ClickException(f"cannot read {source}: {error}") from None
     if not known:
         raise click.UsageError(f"{source!r} is neither TOPIC@HOST:PORT nor a lake with --topic")
     if stream and found is None:

@@ -10,6 +10,7 @@ from orderwire.cli.options.address import source_argument
 from orderwire.cli.options.client_config import CLIENT_CONFIG, named
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON, MASTER, session
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit_json, plain_console, progress
 from orderwire.cli.shell.running import become_permanent
@@ -78,14 +79,12 @@ def command(
         from orderwire.pipeline.storage.lake import Lake
         from orderwire.trace.errors import TraceError
 
-        try:
+        with reported_as(click.UsageError, TraceError):
             found = named(source, client_config)
             if follow and lake_path is not None:
                 _follow(stream_events(spark, found), Lake(lake_path), found, window_ms)
                 return
             events = open_events(spark, found)
-        except TraceError as error:
-            raise click.UsageError(str(error)) from error
         window_ns = None if window_ms is None else window_ms * _NS_PER_MS
         runs = run_metrics(events, window_ns=window_ns, waiting=waiting)
         if lake_path is not None:

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-import msgspec
 import pyarrow.parquet as pq
+from msgspec.structs import asdict, replace
 from rich.table import Table
 from rich.text import Text
 
@@ -26,6 +26,7 @@ from orderwire.cli.options.client_config import CLIENT_CONFIG, named
 from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.spark import session
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit_json, plain_console
 from orderwire.net.deployment import ADDRESS_VARIABLE
@@ -181,7 +182,7 @@ def command(
         {"checkpoint": checkpoint, "skip_bad_records": skip_bad_records},
         "an audit without --follow",
     )
-    try:
+    with reported_as(click.UsageError, OrderwireError, OSError):
         if (logs := external_logs([source, *more])).files:
             native = {"waiting": waiting, "clocks": clocks, "expect": expect, "clients": clients}
             _reject({**native, "log": log}, "another system's log")
@@ -192,7 +193,9 @@ def command(
             sys.exit(0 if verdict is Verdict.VALID else EXIT_FAILED)
         found = named(source, client_config)
         _reject(external, "an Orderwire trace; --expect selects its guarantees")
-        if _holds_histories(found):
+        from orderwire.pipeline.analysis.audit.replication_source import is_history_source
+
+        if is_history_source(found):
             if log:
                 raise TraceError(f"{source} is a replication history, but --log needs a trace")
             told = None if clients is None else named(clients, client_config)
@@ -208,24 +211,16 @@ def command(
             return
         if clients is not None:
             raise TraceError(f"{source} is not a replication history, which --clients requires")
-    except (OrderwireError, OSError) as error:
-        raise click.UsageError(str(error)) from error
-    check_log = _log_check(found, client_config) if log else lambda _: None
-    options = AuditOptions(waiting=waiting, clocks=clocks, expect=expect)
-    try:
+        check_log = _log_check(found, client_config) if log else lambda _: None
+        options = AuditOptions(waiting=waiting, clocks=clocks, expect=expect)
         if engine == "spark":
             report, logged = _on_spark(found, master, options, violations_file, check_log)
         else:
             report, logged = _in_one_process(found, options, violations_file), check_log(None)
-    except (OrderwireError, OSError) as error:
-        raise click.UsageError(str(error)) from error
-    if no_discovery:
-        report = combine(
-            [run for run in report.runs if not run.settings or run.settings.algorithm != NO_ORDER]
-        )
-    if logged:
-        report = msgspec.structs.replace(report, verdict=worst([report.verdict, logged.verdict]))
-    try:
+        if no_discovery:
+            report = combine([run for run in report.runs if not _is_discovery(run)])
+        if logged:
+            report = replace(report, verdict=worst([report.verdict, logged.verdict]))
         violated = any(check.examples for run in report.runs for check in run.checks)
         names = {}
         if violated and not as_json and isinstance(found, Path | S3Path):
@@ -235,10 +230,8 @@ def command(
             from orderwire.pipeline.analysis.audit.source import find_source
 
             write_trace_page(report_file, source, report, lambda: find_source(found), logged)
-    except (OrderwireError, OSError) as error:
-        raise click.UsageError(str(error)) from error
     if as_json:
-        emit_json(msgspec.structs.asdict(report) | {"log": logged} if logged else report)
+        emit_json(asdict(report) | {"log": logged} if logged else report)
     else:
         _print(report, logged, names)
     if report.verdict is not Verdict.VALID:
@@ -260,10 +253,8 @@ def _reject(options: dict[str, Any], what: str) -> None:
             raise click.UsageError(f"--{name.replace('_', '-')} does not apply to {what}")
 
 
-def _holds_histories(source: "Named") -> bool:
-    from orderwire.pipeline.analysis.audit.replication_source import is_history_source
-
-    return is_history_source(source)
+def _is_discovery(run: RunReport) -> bool:
+    return run.settings is not None and run.settings.algorithm == NO_ORDER
 
 
 def _audit_histories(

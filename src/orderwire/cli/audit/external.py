@@ -19,7 +19,7 @@ from orderwire.base.tabular.locations import Location, S3Path, locate
 from orderwire.cli.options.declaring import combined
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.spark import session
-from orderwire.cli.shell.output import emit, emit_json, escape_controls
+from orderwire.cli.shell.output import emit, emit_json, escape_controls, listed
 from orderwire.pipeline.analysis.audit.log_files import SourceFiles, find_log_files
 from orderwire.pipeline.analysis.named_source import named_source
 from orderwire.trace.errors import TraceError
@@ -126,7 +126,7 @@ def audit_external(
         with session("audit", master, failure_is_usage=True) as spark:
             report, evidence = audit_on_spark(spark, named, layout, check_log, violations_file)
     if skipped:
-        note = f"skipped {_listed(skipped)}; to audit such a file, name it"
+        note = f"skipped {listed(skipped, NAMES_MAX)}; to audit such a file, name it"
         report = replace(report, notes=[note, *report.notes])
     if report_file is not None and evidence is not None:
         pages.write_evidence_page(report_file, evidence, report, _summary(report))
@@ -150,10 +150,6 @@ def _summary(report: ExternalReport) -> list[str]:
         for field, names in report.columns.items()
         for name in names
     ]
-    ignored = f"; ignored: {_listed(report.ignored_columns)}" if report.ignored_columns else ""
-    return [", ".join(shown), f"columns used: {_listed(used)}{ignored}", *report.notes]
-
-
-def _listed(names: Sequence[str]) -> str:
-    more = len(names) - NAMES_MAX
-    return ", ".join(names[:NAMES_MAX]) + (f" and {more:,} more" if more > 0 else "")
+    unused = report.ignored_columns
+    ignored = f"; ignored: {listed(unused, NAMES_MAX)}" if unused else ""
+    return [", ".join(shown), f"columns used: {listed(used, NAMES_MAX)}{ignored}", *report.notes]

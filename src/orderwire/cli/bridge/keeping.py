@@ -9,6 +9,7 @@ import msgspec
 from orderwire.base import NS_PER_S, LocalProtocolError
 from orderwire.cli.bridge.config import BridgeCommand
 from orderwire.cli.options.declaring import combined
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.output import progress
 from orderwire.recorder.triggers.syntax import Condition, parse_condition
 
@@ -83,10 +84,8 @@ def _conditions(
 ) -> tuple[Condition, ...]:
     conditions = []
     for text in texts:
-        try:
+        with reported_as(click.BadParameter, LocalProtocolError, prefix=f"{text!r}: "):
             conditions.append(parse_condition(text))
-        except LocalProtocolError as error:
-            raise click.BadParameter(f"{text!r}: {error}") from None
     return tuple(conditions)
 
 

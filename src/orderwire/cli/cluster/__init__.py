@@ -31,7 +31,7 @@ from orderwire.cli.options.protection import credentials
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, ensemble_option, zookeeper_options
 from orderwire.cli.shell.help import OWN, SectionedCommand
-from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
+from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, aligned, emit, emit_json, progress
 from orderwire.cli.shell.running import run_until_stopped
 from orderwire.cli.zookeeper import heap_option
 from orderwire.net.monitoring.children import CHILD_OPTION, ChildMonitor
@@ -386,12 +386,8 @@ def lines(told: list[dict[str, Any]]) -> list[str]:
                 ",".join(map(str, newest["replicas"])),
             )
         )
-    widths = [max(len(row[at]) for row in rows) for at in range(len(_HEAD))]
     return [
-        *(
-            "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
-            for row in rows
-        ),
+        *aligned(rows),
         *_lost(places),
         *(_scrubbed(answer["broker"], answer["scrub"]) for answer in told if "scrub" in answer),
     ]

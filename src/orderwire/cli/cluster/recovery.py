@@ -24,6 +24,7 @@ from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.protection import FILE
 from orderwire.cli.options.zookeeper import ZookeeperOptions, ensemble_option, zookeeper_options
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, progress
 from orderwire.net.zookeeper.client import ZookeeperClient
@@ -114,22 +115,17 @@ def command(
                 client, local, exported, names=names, lost_brokers=lost_broker, dry_run=dry_run
             )
 
-    try:
-        with ExitStack() as stack:
-            local = []
-            for index, path in enumerate(paths):
-                stack.callback(os.close, lock_directory(path))
-                local.append(
-                    StoppedDirectory(path, node_id[index] if node_id else None, replication)
-                )
-            if export is not None:
-                _export(local, export)
-                return
-            exported = [each for file in summary for each in _read_summary(file)]
-            address = zookeeper or _start_zookeeper(stack, data[0] / "zookeeper", dry_run=dry_run)
-            plan = asyncio.run(run(address))
-    except (OrderwireError, OSError) as error:
-        raise click.ClickException(str(error)) from error
+    with reported_as(click.ClickException, OrderwireError, OSError), ExitStack() as stack:
+        local = []
+        for index, path in enumerate(paths):
+            stack.callback(os.close, lock_directory(path))
+            local.append(StoppedDirectory(path, node_id[index] if node_id else None, replication))
+        if export is not None:
+            _export(local, export)
+            return
+        exported = [each for file in summary for each in _read_summary(file)]
+        address = zookeeper or _start_zookeeper(stack, data[0] / "zookeeper", dry_run=dry_run)
+        plan = asyncio.run(run(address))
     plan.warnings.extend(
         f"{each.path} becomes a cluster member: start it with --zookeeper, --node-id"
         f" {each.summary.node_id} and its previous security and --topic-config options"

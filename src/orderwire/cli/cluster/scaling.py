@@ -14,6 +14,7 @@ from orderwire.cli.options.address import address_option
 from orderwire.cli.options.declaring import json_option, taken
 from orderwire.cli.options.hosts import host_data_option, metadata_of
 from orderwire.cli.options.zookeeper import ZookeeperOptions, ensemble_option, zookeeper_options
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json
 from orderwire.cli.shell.running import run_until_stopped
@@ -45,12 +46,10 @@ def _planning(work: Callable[..., Awaitable[int]]) -> Callable[..., None]:
         async def connected(stop: asyncio.Event) -> int:
             ensemble = zookeeper or await _ensemble_of(address)
             async with ZookeeperClient(ensemble, access=secrets.access()) as client:
-                try:
+                with reported_as(click.ClickException, TooFewBrokers):
                     plan = ReassignmentPlan(client, run, stop)
                     await plan.load()
                     return await work(plan, **options)
-                except TooFewBrokers as error:
-                    raise click.ClickException(str(error)) from None
 
         run_until_stopped(connected)
 

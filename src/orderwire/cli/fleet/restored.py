@@ -16,6 +16,7 @@ from orderwire.broker.storage.restored_logins import (
 )
 from orderwire.broker.storage.restores import format_date
 from orderwire.cli.options.declaring import json_option
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, progress
 
@@ -44,10 +45,8 @@ def restored(data: Path, replaced: Path | None, as_json: bool) -> None:
     Run it on a broker's host, once the restored broker has started. A login leaves the list when
     you revoke or enrol it.
     """
-    try:
+    with reported_as(click.ClickException, OrderwireError, OSError):
         _report(data, replaced, as_json=as_json)
-    except (OrderwireError, OSError) as error:
-        raise click.ClickException(str(error)) from None
 
 
 def _brokers(data: Path) -> list[Path]:

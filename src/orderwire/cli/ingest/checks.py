@@ -8,6 +8,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from orderwire.cli.shell.errors import reported_as
 from orderwire.pipeline.decoding.formats import DEFAULT, FORMATS
 from orderwire.pipeline.decoding.options import PayloadOptions, fields_among
 from orderwire.pipeline.errors import OptionError
@@ -138,7 +139,5 @@ def check_options(context: click.Context) -> None:
         raise click.BadParameter("nan is not a number", param_hint="--keep-days")
     if given["keep_days"] and not given["topics"] and given["topic_pattern"] is None:
         raise click.UsageError("--keep-days does not apply to --trace-topic")
-    try:
+    with reported_as(click.UsageError, OptionError):
         PayloadOptions(**fields_among(PayloadOptions, payload_arguments(given))).check()
-    except OptionError as error:
-        raise click.UsageError(str(error)) from None

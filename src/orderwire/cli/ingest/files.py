@@ -7,6 +7,7 @@ import click
 from rich.table import Table
 
 from orderwire.cli.options.spark import session
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.output import (
     EXIT_FAILED,
     emit,
@@ -33,13 +34,11 @@ def ingest(given: Mapping[str, Any]) -> None:
     types = given["types"]
     robot = given["robot"]
     retry = given["retry_dead_letters"]
-    try:
+    with reported_as(click.UsageError, OptionError):
         refuse_text_files(files)  # before Spark starts
         find_files(files)
         find_types(types)
         robot_name(robot)
-    except OptionError as error:
-        raise click.UsageError(str(error)) from None
     with session("ingest", given["master"]) as spark:
         lake = Lake(given["lake_path"])
         done = ingest_files(spark, lake, files, types, robot=robot, retry_dead_letters=retry)

@@ -8,6 +8,7 @@ from click.core import ParameterSource
 from orderwire.base import NS_PER_MS
 from orderwire.cli.options.config_file import CONFIG_PATH, text_of
 from orderwire.cli.options.times import time_ns
+from orderwire.cli.shell.errors import reported_as
 from orderwire.pipeline.decoding.options import files_by_id, units_by_field
 from orderwire.pipeline.errors import OptionError
 
@@ -55,10 +56,8 @@ def schema_files(
     context: click.Context, option: click.Parameter, given: tuple[str, ...]
 ) -> dict[int | None, str]:
     """Read each `[ID=]FILE`."""
-    try:
+    with reported_as(click.BadParameter, OptionError):
         files = files_by_id(given)
-    except OptionError as error:
-        raise click.BadParameter(str(error)) from None
     return dict(zip(files, paths(context, option, tuple(files.values())), strict=True))
 
 
@@ -68,7 +67,5 @@ def paths(
     """Resolve the relative paths from a configuration file against that file's directory."""
     if context.get_parameter_source(option.name or "") is not ParameterSource.DEFAULT_MAP:
         return given
-    try:
+    with reported_as(click.BadParameter, ValueError):
         return tuple(text_of(each, context.meta[CONFIG_PATH].parent) for each in given)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None

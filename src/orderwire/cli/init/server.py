@@ -18,6 +18,7 @@ from orderwire.cli.init.services import java_environment
 from orderwire.cli.init.set_up import UP_START_S, NewFile, PortChooser, SetUp, SystemdService
 from orderwire.cli.init.toml_files import Key, toml_file
 from orderwire.cli.options.server_folder import ADMIN_FILE, BROKER_FILE, ROBOTS_LISTENER, UP_FILE
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import progress
 from orderwire.net.addresses import is_assigned, is_wildcard, join_address, split_address
@@ -40,10 +41,8 @@ class _Host(NamedTuple):
 def _host(_context: click.Context, _option: click.Parameter, text: str) -> _Host:
     name, port = text.removeprefix("[").removesuffix("]"), None
     if text.count(":") == 1 or "]:" in text:
-        try:
+        with reported_as(click.BadParameter, LocalProtocolError):
             name, port = split_address(text)
-        except LocalProtocolError as error:
-            raise click.BadParameter(str(error)) from None
     try:
         name = str(ipaddress.ip_address(name))
         is_valid, is_own = not is_wildcard(name) and "%" not in name, is_assigned(name)

@@ -14,6 +14,7 @@ import msgspec
 from orderwire.base.extras import advice
 from orderwire.base.java import JavaMissingError, find_java
 from orderwire.cli.init.toml_files import Key, example
+from orderwire.cli.shell.errors import reported_as
 from orderwire.net.addresses import PORT_MAX, family_of, join_address
 
 LOOPBACK = "127.0.0.1"
@@ -90,10 +91,8 @@ def require_server_programs(*modules: str) -> None:
     for module in ("pyspark", "starlette", *modules):
         if find_spec(module) is None:
             raise click.ClickException(str(advice(ModuleNotFoundError(name=module))))
-    try:
+    with reported_as(click.ClickException, JavaMissingError):
         find_java("Spark")
-    except JavaMissingError as error:
-        raise click.ClickException(str(error)) from None
 
 
 def is_free(host: str, port: int) -> bool:

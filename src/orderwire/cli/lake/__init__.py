@@ -14,6 +14,7 @@ from orderwire.cli.lake import causes, explain, gaps, readings, serve, sql
 from orderwire.cli.lake.opening import lake_option, no_tables, opened_lake
 from orderwire.cli.options.spark import JSON, session
 from orderwire.cli.options.times import TIME_HELP, time_option
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, escape_controls, plain_console, progress
 from orderwire.pipeline.errors import OptionError
@@ -224,7 +225,7 @@ def erase(
         )
     spared: dict[str, str] = {}
     with _opened(location, tables) as (lake, names):
-        try:
+        with reported_as(click.UsageError, OptionError):
             if chosen := readings.selected(**of_readings):
                 rows = erase_from_tag_tables(lake, names, chosen, dry_run=dry_run)
                 readings.show_examples(chosen, sum(rows.values()))
@@ -236,8 +237,6 @@ def erase(
             else:
                 before_ms = -(-before_ns // NS_PER_MS)
                 rows, spared = erase_before(lake, names, before_ms, dry_run=dry_run)
-        except OptionError as error:
-            raise click.UsageError(str(error)) from None
         remaining = files_with(lake.root, texts)
     for name, reason in spared.items():
         progress(f"warning: table {name} keeps its rows, because {reason}")

@@ -15,9 +15,10 @@ from orderwire.cli.lake.opening import lake_option, no_tables, opened_lake
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.spark import JSON, MASTER, session
 from orderwire.cli.options.times import time_text
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.gap_output import gap_table
 from orderwire.cli.shell.help import SectionedCommand
-from orderwire.cli.shell.output import emit, emit_json, escape_controls, progress
+from orderwire.cli.shell.output import aligned, emit, emit_json, escape_controls, progress
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.recorder.incidents.coverage import beyond_account
 from orderwire.records.status.gaps import Gap
@@ -224,10 +225,7 @@ def _tables(effects: list[_Item], causes: list[_Item]) -> Iterator[str]:
             cells["basis"] = "selected"
         chains[item["effect"]].append([_one_line(str(cells[name])) for name in _COLUMNS])
     for chain in chains.values():
-        lines = [list(_COLUMNS), *chain]
-        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-        for line in lines:
-            yield "  ".join(map(str.ljust, line, widths)).rstrip()
+        yield from aligned([_COLUMNS, *chain])
         yield ""
 
 
@@ -236,7 +234,5 @@ def _write_page(page: Path, result: dict[str, Any]) -> None:
         key: [item | {"row": _preview(item["row"])} for item in result[key]]
         for key in ("effects", "causes")
     }
-    try:
+    with reported_as(click.ClickException, OSError, prefix=f"{page} was not written: "):
         page.write_text(causes_page(result | previews), encoding="utf-8")
-    except OSError as error:
-        raise click.ClickException(f"{page} was not written: {error}") from None

@@ -14,7 +14,14 @@ from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.spark import JSON
 from orderwire.cli.options.times import TIME_HELP, check_window, time_option, time_text
 from orderwire.cli.shell.gap_output import gap_json, gap_table, gap_totals, has_only_startups
-from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
+from orderwire.cli.shell.output import (
+    EXIT_FAILED,
+    emit,
+    emit_json,
+    escape_controls,
+    listed,
+    progress,
+)
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import find_gaps
@@ -157,9 +164,7 @@ def _is_empty(report: GapReport) -> bool:
 
 def some_names(names: set[str]) -> str:
     """List a few names for a message."""
-    listed = sorted(names - {""})
-    text = ", ".join(listed[:_NAMES_SHOWN]) or "none"
-    return text + (f" and {len(listed) - _NAMES_SHOWN:,} more" if listed[_NAMES_SHOWN:] else "")
+    return listed(sorted(names - {""}), _NAMES_SHOWN) or "none"
 
 
 def _summary(report: GapReport) -> str:

@@ -10,6 +10,7 @@ from pyarrow import ArrowException
 from orderwire.base import OrderwireError
 from orderwire.cli.options.declaring import Decorator
 from orderwire.cli.options.paths import StoragePath
+from orderwire.cli.shell.errors import reported_as
 from orderwire.pipeline.storage.lake import Lake
 
 
@@ -24,10 +25,8 @@ def lake_option(help: str = "Folder or s3:// URL of the lake.") -> Decorator:
 @contextmanager
 def opened_lake(location: str) -> Iterator[Lake]:
     """Yield a lake, and turn a failure in the block into a message."""
-    try:
+    with reported_as(click.ClickException, OrderwireError, DeltaError, ArrowException, OSError):
         yield Lake(location)
-    except (OrderwireError, DeltaError, ArrowException, OSError) as error:
-        raise click.ClickException(str(error)) from None
 
 
 def no_tables(lake: Lake) -> click.UsageError:

@@ -18,6 +18,7 @@ from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.dialect import DUCKDB_MIB_MIN, only_mysql
 from orderwire.cli.options.protection import FILE
 from orderwire.cli.options.server import monitor, server_command
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import END_WITH_INPUT, run_until_stopped
@@ -137,10 +138,8 @@ def command(
     logging.getLogger("sqlglot").setLevel(logging.CRITICAL)
 
     async def serve(engine: SqlEngine, stop: asyncio.Event) -> None:
-        try:
+        with reported_as(click.ClickException, OrderwireError, prefix="no query can run: "):
             await engine.probe()
-        except OrderwireError as error:
-            raise click.ClickException(f"no query can run: {error}") from None
         server = SqlServer(engine, access, listener)
         http = monitor(MetricSource(server.metrics, lambda: engine.unready), stop)
         if as_json:
@@ -191,10 +190,8 @@ def check_options(
     **_: Any,
 ) -> None:
     """Validate the options before the start. Raises click.UsageError."""
-    try:
+    with reported_as(click.UsageError, LocalProtocolError):
         host, _port = split_address(listen)
-    except LocalProtocolError as error:
-        raise click.UsageError(str(error)) from None
     if (tls_cert is None) != (tls_key is None):
         raise click.UsageError("--tls-cert and --tls-key must be given together")
     accounts = _read_users(users)

@@ -22,6 +22,7 @@ from orderwire.cli.options.spark import (
     session,
     session_options,
 )
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import escape_controls, progress
 from orderwire.pipeline.errors import OptionError
@@ -85,10 +86,8 @@ def command(
     _check_dialect(dialect)
     format_lines = FORMATS["json" if as_json else output_format or "table"]
     statement = _statement(query)
-    try:
+    with reported_as(click.UsageError, OptionError, prefix="--time-zone: "):
         time_zone = checked_time_zone(time_zone)
-    except OptionError as error:
-        raise click.UsageError(f"--time-zone: {error}") from None
     try:
         lake = Lake(location)
         if not any(table_names(lake)):

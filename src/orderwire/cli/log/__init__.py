@@ -10,6 +10,7 @@ import click
 from orderwire.base import OrderwireError
 from orderwire.broker.storage.repair import Decisions, RepairReport, repair_directory
 from orderwire.cli.options.declaring import json_option
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json
 
 _STATES = {
@@ -97,7 +98,7 @@ def repair(
         raise click.UsageError(f"{_names(both)}: pass either --commit or --abort")
     decisions = Decisions(dict.fromkeys(commit, True) | dict.fromkeys(abort, False), dict(recreate))
     reports: list[RepairReport] = []
-    try:
+    with reported_as(click.ClickException, OrderwireError, OSError):
         for directory in directories:
             for report in repair_directory(
                 directory, topic, apply=not dry_run, aside=restore_aside, decisions=decisions
@@ -105,8 +106,6 @@ def repair(
                 reports.append(report)
                 for line in () if as_json else _lines(report):
                     emit(f"{report.topic}-{report.partition}: {line} ({report.path})")
-    except (OrderwireError, OSError) as error:
-        raise click.ClickException(str(error)) from error
     if topic is not None and not reports:
         raise click.UsageError(f"--topic {topic}: {data} holds no partition of this topic")
     if as_json:

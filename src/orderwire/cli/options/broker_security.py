@@ -13,6 +13,7 @@ from orderwire.broker.security.credentials import Mechanism, check_user, prepare
 from orderwire.broker.security.guard import SecuritySettings
 from orderwire.cli.options.declaring import combined
 from orderwire.cli.options.protection import FILE
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.output import progress
 from orderwire.net.renewal import TlsFiles
 
@@ -111,12 +112,10 @@ def read_users(path: Path) -> dict[str, str]:
             )
         if password != password.strip():
             progress(f"{where}, line {number}: the spaces around the password are part of it")
-        try:
+        with reported_as(click.UsageError, LocalProtocolError, prefix=f"{where}, line {number}: "):
             check_user(name)
             prepared(password)
             found[name] = password
-        except LocalProtocolError as error:
-            raise click.UsageError(f"{where}, line {number}: {error}") from None
     return found
 
 

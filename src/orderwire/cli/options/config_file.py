@@ -15,6 +15,7 @@ from click.core import ParameterSource
 
 from orderwire.base.paths import is_url
 from orderwire.base.text import decode_text
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 
 BYTES_MAX = 1 << 20
@@ -137,10 +138,8 @@ def read_config(
             raise click.UsageError(f"{path}: {unknown_key(written, options, hint)}")
         if key in values:
             raise click.UsageError(f"{path}: key {key!r} is set twice; remove one")
-        try:
+        with reported_as(click.UsageError, ValueError, prefix=f"{path}: key {written!r}: "):
             values[key] = _value(options[key], value, path.parent)
-        except ValueError as error:
-            raise click.UsageError(f"{path}: key {written!r}: {error}") from None
     has_password = re.search(r"(password|secret|key\.pem|jaas\.config)=", repr(values))
     if has_password and path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise click.UsageError(

@@ -5,6 +5,7 @@ import click
 from orderwire.base import LocalProtocolError
 from orderwire.cli.options.declaring import combined
 from orderwire.cli.options.server import is_monitored
+from orderwire.cli.shell.errors import reported_as
 from orderwire.server.console.gauges.selection import SERIES_MAX, GaugeSelection
 
 gauge_options = combined(
@@ -40,7 +41,5 @@ def checked_gauges(gauges: tuple[str, ...], lists: tuple[str, ...] = ()) -> Gaug
     """Parse the values of --gauge. Raises click.UsageError."""
     if gauges and not is_monitored():
         raise click.UsageError("--gauge needs --http HOST:PORT, which serves the metrics")
-    try:
+    with reported_as(click.UsageError, LocalProtocolError):
         return GaugeSelection(gauges, lists)
-    except LocalProtocolError as error:
-        raise click.UsageError(str(error)) from None

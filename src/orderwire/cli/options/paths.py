@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from orderwire.base.paths import UnsupportedLocationError, is_url, local_path
+from orderwire.cli.shell.errors import reported_as
 
 OVERWRITE = click.option("--overwrite", is_flag=True, help="Replace existing output files.")
 
@@ -25,10 +26,8 @@ def check_output(path: Path | None, *, overwrite: bool) -> None:
 
 def resolve_url(text: str) -> str:
     """Turn a file:// URL into a path and leave paths as typed. Raises click.BadParameter."""
-    try:
+    with reported_as(click.BadParameter, UnsupportedLocationError):
         return str(local_path(text)) if is_url(Path(text)) or is_url(text) else text
-    except UnsupportedLocationError as error:
-        raise click.BadParameter(str(error)) from None
 
 
 class _LocalPath(click.Path):

@@ -6,6 +6,7 @@ import click
 
 from orderwire.base import LocalProtocolError
 from orderwire.cli.options.declaring import combined
+from orderwire.cli.shell.errors import reported_as
 from orderwire.net.addresses import is_loopback, split_address
 from orderwire.net.tls import Credentials, why_invalid
 
@@ -35,10 +36,8 @@ protected = combined(
 
 def listen_host(listen: str) -> str:
     """Return the host of --listen. Raises click.UsageError."""
-    try:
+    with reported_as(click.UsageError, LocalProtocolError, prefix="--listen: "):
         return split_address(listen)[0]
-    except LocalProtocolError as error:
-        raise click.UsageError(f"--listen: {error}") from None
 
 
 def check_listen(listen: str, *, is_protected: bool) -> None:

@@ -20,6 +20,7 @@ from orderwire.base.text import is_utf8
 from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.decoding import DisplayDecoder
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
 from orderwire.cli.shell.output import EXIT_GOOD, emit_json, escape_controls, progress
@@ -340,10 +341,8 @@ def command(
     if message_lifetime_ms is not None:
         if topic is None:
             raise click.UsageError("--message-lifetime-ms has no effect without --write")
-        try:
+        with reported_as(click.UsageError, OrderwireError, prefix="--message-lifetime-ms: "):
             joining.order().own_lifetime_ns(message_lifetime_ms)
-        except OrderwireError as error:
-            raise click.UsageError(f"--message-lifetime-ms: {error}") from None
 
     async def work(stop: asyncio.Event) -> int:
         order = joining.order()

@@ -4,6 +4,7 @@ import asyncio
 import re
 import time
 from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -14,7 +15,7 @@ from rich.text import Text
 
 from orderwire.base import NS_PER_MS
 from orderwire.base.patterns import Pattern
-from orderwire.cli.shell.output import emit_json, plain_console
+from orderwire.cli.shell.output import emit_json, listed, plain_console
 from orderwire.messaging.discovery.core.maps import EndpointData, EndpointKind
 from orderwire.messaging.samples import DiscoveryCounters
 from orderwire.net.addresses import join_address
@@ -125,11 +126,8 @@ async def _changes(participant: Participant, stop: asyncio.Event) -> AsyncIterat
         if now != told:
             told = now
             yield found
-        try:
-            async with asyncio.timeout(LOOK_S):
-                await stop.wait()
-        except TimeoutError:
-            pass
+        with suppress(TimeoutError):
+            await asyncio.wait_for(stop.wait(), LOOK_S)
 
 
 def _participants(participant: Participant, rows: list[dict[str, Any]]) -> Table:
@@ -147,7 +145,7 @@ def _participants(participant: Participant, rows: list[dict[str, Any]]) -> Table
             row["listens"],
             row["data"] or "",
             "connected" if row["connected"] else _REACHABLE[row["reachable"]],
-            *(_shortened(row[which], TOPICS_SHOWN) for which in ("writes", "reads", "shared")),
+            *(listed(row[which], TOPICS_SHOWN) for which in ("writes", "reads", "shared")),
         )
         table.add_row(*((row["domain"], *cells) if several else cells))
     return _and_more(table, len(rows))
@@ -165,7 +163,7 @@ def _matches(topics: list[dict[str, Any]]) -> Table:
     for row in topics[:ROWS_SHOWN]:
         others = [_order(each) for each in row["other_order"]]
         people = (row["writers"], row["readers"], others)
-        shown = [_shortened(each, NAMES_SHOWN) for each in people]
+        shown = [listed(each, NAMES_SHOWN) for each in people]
         table.add_row(row["topic"], _order(row["order"]), *shown)
     return _and_more(table, len(topics))
 
@@ -192,9 +190,3 @@ def _faults(counters: DiscoveryCounters) -> str:
     parts = [f"connections refused: {refused}" if refused else ""]
     parts += [f"malformed: {counters.malformed}" if counters.malformed else ""]
     return "; ".join(part for part in parts if part)
-
-
-def _shortened(names: list[str], most: int) -> str:
-    shown = ", ".join(names[:most])
-    more = len(names) - most
-    return f"{shown} and {more} more" if more > 0 else shown

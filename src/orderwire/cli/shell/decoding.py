@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from orderwire.base.text import decode_text
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.output import escape_controls, progress
 from orderwire.records.schemas import Schema, SchemaError, jsonable
 
@@ -35,7 +36,7 @@ def schema_from_options(name: str | None, paths: Sequence[Path]) -> Schema | Non
     """Interpret `--type` and `--schema`. Raises click.UsageError."""
     if name is None and not paths:
         return None
-    try:
+    with reported_as(click.UsageError, SchemaError):
         suffixes = ".msg", ".srv", ".action", ".idl"
         if all(each.is_dir() or each.suffix.lower() in suffixes for each in paths):
             if name is None:
@@ -54,6 +55,4 @@ def schema_from_options(name: str | None, paths: Sequence[Path]) -> Schema | Non
         else:
             schema = Schema.from_descriptor_set(path.read_bytes(), name)
         schema.field_type()
-    except SchemaError as error:
-        raise click.UsageError(str(error)) from None
     return schema

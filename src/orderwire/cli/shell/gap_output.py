@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from orderwire.cli.options.times import time_text
-from orderwire.cli.shell.output import escape_controls
+from orderwire.cli.shell.output import aligned, escape_controls
 from orderwire.pipeline.account.startups import summed, with_summed_startups
 from orderwire.records.status.gaps import Explanation, Gap
 
@@ -105,8 +105,7 @@ def gap_table(gaps: Sequence[Gap]) -> str:
     rows = [columns]
     for values in cells:
         rows.append([escape_controls(str(values[name] or "-")) for name in columns])
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    lines = aligned(rows)
     if len(gaps) > len(shown):
         lines.append(f"and {len(gaps) - len(shown):,} more; --json lists all")
     return "\n".join(lines)

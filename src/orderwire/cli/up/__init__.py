@@ -19,8 +19,7 @@ from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json, progress
 from orderwire.cli.shell.running import END_WITH_INPUT, run_until_stopped
-from orderwire.cli.up.bridges import checked_bridges
-from orderwire.cli.up.ingests import checked_ingests
+from orderwire.cli.up.service_files import checked_files
 from orderwire.cli.up.sql import checked_sql
 from orderwire.net.addresses import is_loopback, is_wildcard, join_address, looked_up, split_address
 from orderwire.net.deployment import ADDRESS_VARIABLE, Deployment
@@ -190,8 +189,8 @@ def command(
     chosen = None if source is ParameterSource.DEFAULT else listen
     broker_options = (*login_options(users, super_users, authorize=authorize), *broker_options)
     needs_client_config = users is not None or tls_cert is not None
-    bridges = checked_bridges(bridge_files, secured=needs_client_config)
-    ingests = checked_ingests(ingest_files, secured=needs_client_config)
+    bridges = checked_files("bridge", bridge_files, secured=needs_client_config)
+    ingests = checked_files("ingest", ingest_files, secured=needs_client_config)
     lake_disks = LakeDisks(ingest.lake for ingest in ingests)
     sql_service = None
     if sql is not None:

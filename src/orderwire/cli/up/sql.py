@@ -1,14 +1,13 @@
 """The SQL service of `orderwire up --sql`."""
 
 from collections.abc import Sequence
-from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
 import click
 from click.core import ParameterSource
 
-from orderwire.base.extras import advice
+from orderwire.cli.shell.errors import require_modules
 from orderwire.net.addresses import join_address, looked_up, split_address
 from orderwire.server.console_process import client_options
 from orderwire.server.supervisor import Supervisor, SupervisorSettings
@@ -66,9 +65,7 @@ def _inherited(console_options: Sequence[str]) -> list[str]:
 
 
 def _checked(listen: str, options: list[str], lakes: Sequence[str]) -> SupervisedSql:
-    for module in ("duckdb", "mysql_mimic"):
-        if find_spec(module) is None:
-            raise click.UsageError(str(advice(ModuleNotFoundError(name=module), "spark")))
+    require_modules("duckdb", "mysql_mimic", extra="spark")
     from orderwire.cli.lake.serve import check_options, command
 
     with command.make_context("orderwire lake serve", [*options, f"--listen={listen}"]) as context:
