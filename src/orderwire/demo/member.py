@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import msgspec
-from confluent_kafka import Producer
 
 from orderwire.base import Instant, ProcessId, ms
 from orderwire.demo.children import Parent
@@ -16,7 +15,6 @@ from orderwire.demo.script import Room, listeners, read_text, write_script
 from orderwire.demo.settings import (
     CHAT_TOPIC,
     CONTROL,
-    DELIVERY_TOPIC,
     DOMAIN,
     FRAME_BYTES,
     FRAME_INTERVAL_MS,
@@ -29,13 +27,7 @@ from orderwire.demo.settings import (
 )
 from orderwire.demo.sightings import VIEW
 from orderwire.messaging.qos import Order
-from orderwire.participant import (
-    DeltaCausal,
-    Participant,
-    Sample,
-    Topic,
-    Unordered,
-)
+from orderwire.participant import DeltaCausal, Participant, Sample, Topic, Unordered
 from orderwire.records.durability import Durability, Persistent, Volatile
 
 MATCH_SECONDS_MAX = 30
@@ -49,19 +41,6 @@ def turn_of(sample: Sample) -> tuple[int, bool]:
     return int(sample.headers["index"]), sample.headers["reply"] == b"1"
 
 
-class DeliveryRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A record of the deliveries topic: one sample that an application received."""
-
-    group: str
-    member: str
-    topic: str
-    source: str
-    number: int
-    stamp_ns: int
-    delay_ms: float
-    text: str
-
-
 class ChatGroup:
     """One member's chat and voice writers and readers in one ordering group."""
 
@@ -72,14 +51,12 @@ class ChatGroup:
         participant: Participant,
         members: list[str],
         rooms: list[Room],
-        deliveries: Producer | None = None,
         durability: Durability | None = None,
     ) -> None:
         """`durability` is that of the chat writers. Readers are live only, so deadlines apply."""
         self.name = name
         self._participant = participant
         self._rooms = rooms
-        self._deliveries = deliveries
         me = int(participant.id)
         self.conversation = Conversation(rooms, me, patience_ns=ms(PATIENCE_MS))
         self._room_of = {room.name: at for at, room in enumerate(rooms)}
@@ -98,8 +75,6 @@ class ChatGroup:
         """Replies that this member read before the message that they answer."""
         self._is_reply: dict[Turn, bool] = {}
         """For each chat message read so far."""
-        self.unpublished = 0
-        """Delivery records that could not be queued, or that the broker did not acknowledge."""
         for at in self._chat:
             participant.reader(Topic(rooms[at].name, order), callback=self._on_chat)
         for other in heard:
@@ -126,40 +101,12 @@ class ChatGroup:
         """Write one frame of voice."""
         self._voice.write(frame)
 
-    def _publish(self, deliveries: Producer, sample: Sample) -> None:
-        """Publish a delivery record. Failures are counted in `unpublished`."""
-        record = DeliveryRecord(
-            group=self.name,
-            member=self._participant.name,
-            topic=sample.topic,
-            source=sample.source,
-            number=sample.number,
-            stamp_ns=sample.stamp,
-            delay_ms=round(sample.delay_ms, 3),
-            text=sample.data.decode(errors="replace"),
-        )
-        value = msgspec.json.encode(record)
-        try:
-            deliveries.produce(
-                DELIVERY_TOPIC,
-                key=self._participant.name,
-                value=value,
-                on_delivery=self._on_delivery,
-            )
-        except BufferError:
-            self.unpublished += 1
-
-    def _on_delivery(self, error: object, _record: object) -> None:
-        self.unpublished += error is not None
-
     def _on_voice(self, sample: Sample) -> None:
         self.read += 1
 
     def _on_chat(self, sample: Sample) -> None:
         self.read += 1
         index, is_reply = turn_of(sample)
-        if self._deliveries is not None:
-            self._publish(self._deliveries, sample)
         room = self._room_of[sample.topic]
         self.cues += self._rooms[room].speaker(index + 1) == self._participant.id
         self._is_reply[room, index] = is_reply

@@ -126,70 +126,42 @@ def write_page(folder: Path, settings: AnalystSettings, found: DemoFindings) -> 
     )
 
 
-def _verdicts(told: dict[str, object], content: str) -> list[Headline]:
-    groups = {name: told[name] for name in (ORDERED, CONTROL)}
+def _verdicts(told: dict[str, Any], content: str) -> list[Headline]:
     cards = []
-    for name, group in groups.items():
-        assert isinstance(group, dict)
-        count = group["violations"]
+    for name in (ORDERED, CONTROL):
+        count = told[name]["violations"]
         good = count == 0 if name == ORDERED else None
         cards.append(
             Headline(label=f"order violations, {name} group", value=f"{count:,}", good=good)
         )
-    ordered, text = groups[ORDERED], told["text"]
-    assert isinstance(ordered, dict)
-    assert isinstance(text, dict)
-    seen = told["discovery"]
-    assert isinstance(seen, dict)
-    cards.append(
-        Headline(
-            label="discovery",
-            value=str(seen["verdict"]),
-            good=seen["verdict"] == "VALID",
-        )
-    )
-    kept = told["replicas"]
-    assert isinstance(kept, dict)
-    cards.append(
+    seen, kept, book = told["discovery"], told["replicas"], told["book"]
+    cards += [
+        Headline(label="discovery", value=seen["verdict"], good=seen["verdict"] == "VALID"),
         Headline(
             label=f"replicas, one of {kept['replicas']} killed",
-            value=str(kept["audit"]["verdict"]) if kept["equal"] else "differ",
+            value=kept["audit"]["verdict"] if kept["equal"] else "differ",
             good=replicas_hold(kept),
-        )
-    )
-    book = told["book"]
-    assert isinstance(book, dict)
-    cards.append(
+        ),
         Headline(
             label="order book, relay killed",
-            value=str(book["audit"]["verdict"]) if book["equal"] else "differs",
+            value=book["audit"]["verdict"] if book["equal"] else "differs",
             good=floor_holds(book),
-        )
-    )
-    if isinstance(log := told["log"], dict):
-        cards.append(
-            Headline(
-                label=f"{content} log audit",
-                value=log["audit"]["verdict"],
-                good=not chat_failures(log),
-            )
-        )
+        ),
+    ]
+    if log := told["log"]:
+        verdict, good = log["audit"]["verdict"], not chat_failures(log)
+        cards.append(Headline(label=f"{content} log audit", value=verdict, good=good))
+    ordered, costs, matches = told[ORDERED], told["control_bytes"], told["text"]["matches_file"]
     share = ordered["in_time"] / max(1, ordered["written"])
-    cards.append(Headline(label="of ordered messages read in time", value=f"{share:.2%}"))
-    cards.append(Headline(label="ordered messages overdue", value=f"{ordered['overdue']:,}"))
-    costs = told["control_bytes"]
-    assert isinstance(costs, dict)
-    cards.append(
-        Headline(label="control bytes per message and destination", value=f"{costs['ours']:.1f}")
-    )
-    cards.append(
+    return [
+        *cards,
+        Headline(label="of ordered messages read in time", value=f"{share:.2%}"),
+        Headline(label="ordered messages overdue", value=f"{ordered['overdue']:,}"),
+        Headline(label="control bytes per message and destination", value=f"{costs['ours']:.1f}"),
         Headline(
-            label="text read back by Spark",
-            value="equal" if text["matches_file"] else "differs",
-            good=bool(text["matches_file"]),
-        )
-    )
-    return cards
+            label="text read back by Spark", value="equal" if matches else "differs", good=matches
+        ),
+    ]
 
 
 def _log_sections(log: dict[str, Any], content: str) -> list[Section]:

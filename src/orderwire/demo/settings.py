@@ -28,7 +28,6 @@ SPARK_START_SECONDS_MAX = 180.0
 ANALYSIS_SECONDS_MAX = 240.0
 
 TRACE_TOPIC = "conference.trace"
-DELIVERY_TOPIC = "conference.deliveries"
 CHAT_TOPIC = "conference.chat"
 """The log of all chat rooms of the ordered group."""
 TEXT_TOPIC = "conference.text"

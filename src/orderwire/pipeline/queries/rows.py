@@ -8,8 +8,6 @@ from typing import IO, Self
 
 import msgspec
 
-from orderwire.pipeline.errors import PipelineError
-
 _BATCH_BYTES = 64 << 10
 _BATCH_BYTES_PER_COLUMN = 4 << 10
 """A wide result needs larger batches, because converting each column has a fixed cost."""
@@ -18,10 +16,6 @@ _rows_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode_lines
 Columns = Sequence[tuple[str, str]]
 """The name and Spark's type of each column, as in `DataFrame.dtypes`."""
 Json = msgspec.Raw | bytes
-
-
-class ResultTooLargeError(PipelineError):
-    """A result exceeds a limit. The argument is "rows" or "bytes"."""
 
 
 class Rows:

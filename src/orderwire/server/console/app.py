@@ -215,11 +215,13 @@ class Console:
                     ),
                 ),
                 Mount("/static", StaticFiles(directory=STATIC)),
-                Route("/api/messages", self._messages),
+                Route("/api/messages", partial(self._decoded, MessageSelection, read_page)),
                 Route("/api/messages/value", self._value),
-                Route("/api/messages/series", self._series),
+                Route("/api/messages/series", partial(self._decoded, Charted, read_series)),
                 Route("/api/messages/live", self._live),
-                Route("/api/messages/causality", self._causality),
+                Route(
+                    "/api/messages/causality", partial(self._decoded, CauseSearch, read_causality)
+                ),
                 Route("/api/cluster/settings", self._topic_settings),
                 Route("/api/tables", self._lake_tables),
                 Route("/api/tables/csv", self._tables.download),
@@ -300,7 +302,7 @@ class Console:
         return await asyncio.wrap_future(self._reading.submit(read, settings, selection))
 
     async def _decoded(
-        self, request: Request, kind: type[Q], read: Callable[[Row, Q, SchemaOf], Row]
+        self, kind: type[Q], read: Callable[[Row, Q, SchemaOf], Row], request: Request
     ) -> Response:
         query = _parse(request.query_params, kind)
         settings = await self._logins.brokers(request.user).settings()
@@ -319,15 +321,6 @@ class Console:
         return _json(
             await asyncio.wrap_future(self._reading.submit(read, settings, query, schema_of))
         )
-
-    async def _messages(self, request: Request) -> Response:
-        return await self._decoded(request, MessageSelection, read_page)
-
-    async def _series(self, request: Request) -> Response:
-        return await self._decoded(request, Charted, read_series)
-
-    async def _causality(self, request: Request) -> Response:
-        return await self._decoded(request, CauseSearch, read_causality)
 
     async def _topic_settings(self, request: Request) -> Response:
         return _json(await self._read(request, read_settings))

@@ -15,12 +15,7 @@ from orderwire.records.shared_topics import SharedName
 from orderwire.server.console.log import LogConsumer, Partition, opened
 from orderwire.server.console.numbers import numeric_fields
 from orderwire.server.console.polling import Row, UnavailableError
-from orderwire.server.console.rows import (
-    SchemaOf,
-    content_of,
-    record_row,
-    shared_topic_of,
-)
+from orderwire.server.console.rows import SchemaOf, content_of, record_row, shared_topic_of
 
 PAGE_MESSAGES = 25
 SEARCH_S = 2.0
@@ -128,12 +123,6 @@ class _Scan:
 
 def _position(match: _Match) -> tuple[int, int]:
     return match.position
-
-
-def selected(log: LogConsumer, selection: MessageSelection) -> tuple[Any, dict[Partition, range]]:
-    """Return a topic's metadata and the selected partitions' offsets. Raises OrderwireError."""
-    found = log.find(selection.topic)
-    return found, log.bounds(_partitions(found, selection))
 
 
 def _partitions(found: Any, selection: MessageSelection) -> list[Partition]:
@@ -262,7 +251,7 @@ def read_record(log: LogConsumer, selection: MessageSelection) -> Any:
     """Return the record at offset `selection.at`. Raises OrderwireError."""
     if selection.partition == "all":
         raise LocalProtocolError("give the message's partition instead of 'all'")
-    ((key, offsets),) = selected(log, selection)[1].items()
+    ((key, offsets),) = log.bounds(_partitions(log.find(selection.topic), selection)).items()
     at = selection.at
     records = list(log.read({key: range(at, at + (at in offsets))}))
     _require_access(log)

@@ -2,10 +2,9 @@
 
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import date, datetime, timedelta
 from decimal import Decimal
-from typing import NamedTuple
 
 from orderwire.server.sql.errors import SqlError
 
@@ -43,16 +42,6 @@ class Token:
     def word(self) -> str:
         """The text in lower case."""
         return self.text.lower()
-
-
-class SqlStatement(NamedTuple):
-    """A query, with what it may use of its connection."""
-
-    tokens: Sequence[Token]
-    variable: Callable[[str], object]
-    """Returns the value of a reference such as `@@version`."""
-    functions: Mapping[str, object]
-    """The results of calls such as `DATABASE()`, by their names in lower case."""
 
 
 def uncommented(statement: str) -> str:

@@ -29,7 +29,7 @@ from orderwire.net.monitoring.families import Family, by, counter, gauge
 from orderwire.pipeline.queries.names import table_names
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.reader.database import LakeReader
-from orderwire.server.sql.dialect import SqlStatement, tokens
+from orderwire.server.sql.dialect import tokens
 from orderwire.server.sql.errors import Code, OutOfMemoryError, SqlError
 from orderwire.server.sql.jobs import Job, Query
 from orderwire.server.sql.limits import (
@@ -84,7 +84,7 @@ class SqlEngine:
 
     async def probe(self) -> None:
         """Run a small query. Raises OrderwireError."""
-        (await self._run(Query(SqlStatement(tokens(_PROBE), str, {})))).close()
+        (await self._run(Query(tokens(_PROBE)))).close()
 
     async def run(self, query: Query) -> TextRows:
         """Return a complete result. Cancelling this call cancels the job. Raises OrderwireError."""

@@ -2,7 +2,7 @@
 
 import logging
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 
@@ -14,12 +14,12 @@ from mysql_mimic.errors import MysqlError
 from orderwire.base import OrderwireError
 from orderwire.pipeline.errors import InterferenceError, LakeError
 from orderwire.pipeline.queries.names import VirtualTables
-from orderwire.pipeline.queries.rows import ResultTooLargeError
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.reader.database import LakeCursor, LakeReader
 from orderwire.pipeline.storage.reader.scans import Scan
 from orderwire.pipeline.storage.reader.spelling import quoted
-from orderwire.server.sql import catalog, dialect
+from orderwire.server.sql import catalog
+from orderwire.server.sql.dialect import Token
 from orderwire.server.sql.errors import Code, OutOfMemoryError, SqlError
 from orderwire.server.sql.limits import UNLIMITED, Limits
 from orderwire.server.sql.mysql.context import SqlContext
@@ -41,7 +41,10 @@ _MISTAKES: dict[type[Exception], str] = {
 class Query(msgspec.Struct, frozen=True):
     """A query with its circumstances."""
 
-    statement: dialect.SqlStatement
+    tokens: Sequence[Token]
+    variable: Callable[[str], object] = str
+    functions: Mapping[str, object] = {}
+    """Both are as in `SqlContext`."""
     time_zone: str = "UTC"
     virtual: VirtualTables = {}
     limits: Limits = UNLIMITED
@@ -104,18 +107,15 @@ class Job:
     def _run(self, reading: LakeCursor) -> TextRows:
         self._reading = reading
         query = self._query
-        given = query.statement
         tables = _Tables(self._lake, reading, query.virtual)
         now = datetime.now(UTC)
-        context = SqlContext(tables, query.time_zone, now, given.variable, given.functions)
-        text, columns = translate(given.tokens, context)
+        context = SqlContext(tables, query.time_zone, now, query.variable, query.functions)
+        text, columns = translate(query.tokens, context)
         batches = _first(reading.rows(text), query.first_rows)
-        return TextRows.stored(columns, batches, query.limits.rows, query.limits.mib << 20)
+        return TextRows.stored(columns, batches, query.limits)
 
     def _explained(self, error: Exception) -> SqlError | None:
         """Return a sentence without the translated query and without paths, if there is one."""
-        if isinstance(error, ResultTooLargeError):
-            return _too_large(error, self._query.limits)
         if not isinstance(error, duckdb.Error | LakeError | InterferenceError | OSError):
             return None
         sentence = str(error).partition("\n")[0]
@@ -145,16 +145,6 @@ class Job:
         """Interrupt `run` from another thread. Repeat it, because DuckDB forgets an early one."""
         if self._reading is not None:
             self._reading.interrupt()
-
-
-def _too_large(error: ResultTooLargeError, limits: Limits) -> SqlError:
-    limit = f"{limits.mib:,} MiB (--max-mib)"
-    if error.args[0] == "rows":
-        limit = f"{limits.rows:,} rows (--max-rows)"
-    return SqlError(
-        f"the result exceeds the limit of {limit}; select less, aggregate, or add LIMIT",
-        Code.RESULT_TOO_LARGE,
-    )
 
 
 def _first(batches: Iterable[Batch], count: int | None) -> Iterator[Batch]:

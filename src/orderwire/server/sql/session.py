@@ -18,7 +18,7 @@ from sqlglot.errors import SqlglotError
 
 from orderwire.pipeline.queries.names import DATABASE, VirtualTables
 from orderwire.server.sql import catalog, catalog_queries, dialect
-from orderwire.server.sql.dialect import SqlStatement, Token
+from orderwire.server.sql.dialect import Token
 from orderwire.server.sql.engine import SqlEngine
 from orderwire.server.sql.errors import SqlError
 from orderwire.server.sql.jobs import Query
@@ -123,11 +123,11 @@ class SqlSession(Session):  # type: ignore[misc]
     async def _run(self, tokens: Sequence[Token], virtual: VirtualTables) -> TextRows:
         if any("information_schema" in each.word for each in tokens):
             tokens = await asyncio.to_thread(catalog_queries.rewritten, tokens)
-        statement = SqlStatement(tokens, self._variable, self._functions())
         first_rows = self.variables["sql_select_limit"]
         if first_rows is not None and (first_rows > _LIMIT_MAX or _has_limit(tokens)):
             first_rows = None
-        query = Query(statement, self.variables["time_zone"], virtual, self._limits(), first_rows)
+        zone, limits = self.variables["time_zone"], self._limits()
+        query = Query(tokens, self._variable, self._functions(), zone, virtual, limits, first_rows)
         return await self._engine.run(query)
 
     async def _shown(self, kind: str, table: str, *, full: bool = False) -> pa.Table:

@@ -2,7 +2,6 @@
 
 import math
 import re
-import sys
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
@@ -12,7 +11,9 @@ from typing import Any, Self
 import msgspec
 import pyarrow as pa
 
-from orderwire.pipeline.queries.rows import Columns, Json, ResultTooLargeError, Rows
+from orderwire.pipeline.queries.rows import Columns, Json, Rows
+from orderwire.server.sql.errors import Code, SqlError
+from orderwire.server.sql.limits import UNLIMITED, Limits
 
 _IN_MEMORY_BYTES = 256 << 10
 """A larger result waits for its client in a temporary file."""
@@ -30,27 +31,25 @@ class TextRows(Rows):
     def of(cls, columns: Columns, rows: Iterable[Iterable[object]]) -> Self:
         """Return a small result from Python's texts and integers."""
         batch = [tuple(None if value is None else str(value) for value in row) for row in rows]
-        return cls.stored(columns, [batch] if batch else [], sys.maxsize, sys.maxsize)
+        return cls.stored(columns, [batch] if batch else [], UNLIMITED)
 
     @classmethod
-    def stored(
-        cls, columns: Columns, batches: Iterable[Batch], rows_max: int, bytes_max: int
-    ) -> Self:
-        """Read all batches. Raises ResultTooLargeError."""
+    def stored(cls, columns: Columns, batches: Iterable[Batch], limits: Limits) -> Self:
+        """Read all batches. Raises SqlError if they exceed the limits."""
         schema = _schema(columns)
         rows = 0
         with ExitStack() as stack:
             file = stack.enter_context(tempfile.SpooledTemporaryFile(_IN_MEMORY_BYTES))
             for batch in batches:
-                if (rows := rows + len(batch)) > rows_max:
-                    raise ResultTooLargeError("rows")
+                if (rows := rows + len(batch)) > limits.rows:
+                    raise _too_large(f"{limits.rows:,} rows (--max-rows)")
                 arrays = [
                     _as_texts([row[at] for row in batch], kind)
                     for at, (_, kind) in enumerate(columns)
                 ]
                 texts = pa.record_batch(arrays, schema)
-                if file.tell() + texts.nbytes > bytes_max:
-                    raise ResultTooLargeError("bytes")
+                if file.tell() + texts.nbytes > limits.mib << 20:
+                    raise _too_large(f"{limits.mib:,} MiB (--max-mib)")
                 file.write(texts.serialize())
             file.seek(0)
             stack.pop_all()
@@ -69,6 +68,11 @@ class TextRows(Rows):
                 [_as_json(text, kind) for text in column.to_pylist()]
                 for column, (_, kind) in zip(columns, self.columns, strict=True)
             ]
+
+
+def _too_large(limit: str) -> SqlError:
+    message = f"the result exceeds the limit of {limit}; select less, aggregate, or add LIMIT"
+    return SqlError(message, Code.RESULT_TOO_LARGE)
 
 
 def _schema(columns: Columns) -> pa.Schema:

@@ -92,7 +92,6 @@ _TYPES = {
     "date": MysqlType("date", ColumnType.DATE, 10, _packed_calendar),
     "time": MysqlType("time", ColumnType.TIME, 10, _packed_time),
     "timestamp": _DATETIME,
-    "timestamp_ntz": _DATETIME,
     **dict.fromkeys(("array", "json", "map", "struct", "variant"), _JSON),
 }
 
@@ -104,7 +103,7 @@ def mysql_type(spark_type: str) -> MysqlType:
         scale = int(found[3])
         length = digits + 1 + bool(scale)  # with the sign and the point
         return MysqlType("decimal", ColumnType.NEWDECIMAL, length, _with_length, scale, found[1])
-    if found := re.fullmatch(r"(time|timestamp|timestamp_ntz)\((\d)\)", spark_type):
+    if found := re.fullmatch(r"(time|timestamp)\((\d)\)", spark_type):
         kind = _TYPES[found[1]]
         digits = int(found[2])
         length = (10 if found[1] == "time" else 19) + bool(digits) + digits

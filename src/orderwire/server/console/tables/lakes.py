@@ -18,6 +18,7 @@ from orderwire.pipeline.storage.tables import TABLES
 from orderwire.server.console.polling import Row, UnavailableError
 from orderwire.server.console.tables.download import csv_pieces
 from orderwire.server.console.tables.gaps import read_gaps
+from orderwire.server.console.tables.history import read_history
 from orderwire.server.console.tables.queries import TableVersion
 from orderwire.server.console.tables.tags import read_tags
 from orderwire.server.console.tables.view import View
@@ -29,7 +30,7 @@ _READERS: dict[str, Callable[[TableVersion, View], Row]] = {
     "columns": TableVersion.columns,
     "extent": TableVersion.extent,
     "devices": TableVersion.devices,
-    "history": TableVersion.history,
+    "history": read_history,
     "gaps": read_gaps,
     "tags": read_tags,
 }

@@ -1,7 +1,6 @@
 """The page's queries of one table."""
 
 from orderwire.server.console.polling import Row
-from orderwire.server.console.tables.history import read_history
 from orderwire.server.console.tables.scans import Scanner
 from orderwire.server.console.tables.selection import selection_of
 from orderwire.server.console.tables.view import TIME_US_MAX, View
@@ -39,7 +38,3 @@ class TableVersion(Scanner):
             return {"devices": [], "more": False}
         names = sorted(name for (name,) in self.distinct([by], view, LISTED_DEVICES_MAX + 1))
         return {"devices": names[:LISTED_DEVICES_MAX], "more": len(names) > LISTED_DEVICES_MAX}
-
-    def history(self, view: View) -> Row:
-        """Return the minimum, mean and maximum per series and interval with a value."""
-        return read_history(self, view)

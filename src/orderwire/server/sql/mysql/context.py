@@ -1,4 +1,4 @@
-"""What a translation needs from its connection and from the lake, and what it returns."""
+"""What a translation needs from its connection and from the lake."""
 
 from collections.abc import Callable, Mapping
 from datetime import datetime
@@ -6,7 +6,6 @@ from typing import NamedTuple, Protocol
 
 import pyarrow as pa
 
-from orderwire.pipeline.queries.rows import Columns
 from orderwire.pipeline.storage.reader.scans import Scan
 
 
@@ -39,11 +38,3 @@ class SqlContext(NamedTuple):
     """Returns the value of a reference such as `@@version`."""
     functions: Mapping[str, object]
     """The results of calls such as `DATABASE()`, by their names in lower case."""
-
-
-class Translation(NamedTuple):
-    """A query in DuckDB's SQL, whose values are spelled as in MySQL's text protocol."""
-
-    text: str
-    columns: Columns
-    """The types are Spark's, with `timestamp(N)` and `time(N)` for N digits of a second."""

@@ -2,9 +2,10 @@
 
 from collections.abc import Sequence
 
+from orderwire.pipeline.queries.rows import Columns
 from orderwire.server.sql.dialect import Token
 from orderwire.server.sql.errors import SqlError
-from orderwire.server.sql.mysql.context import SqlContext, Translation
+from orderwire.server.sql.mysql.context import SqlContext
 from orderwire.server.sql.mysql.conversions import spelled
 from orderwire.server.sql.mysql.parsing import parsed
 from orderwire.server.sql.mysql.queries import query
@@ -26,8 +27,12 @@ _TYPES = {
 }
 
 
-def translate(tokens: Sequence[Token], context: SqlContext) -> Translation:
-    """Translate a query. Raises SqlError, and what the context's tables raise."""
+def translate(tokens: Sequence[Token], context: SqlContext) -> tuple[str, Columns]:
+    """Return a query in DuckDB's SQL, which spells values as MySQL's text protocol does.
+
+    The columns' types are Spark's, with `timestamp(N)` and `time(N)` for N digits of a second.
+    Raises SqlError, and what the context's tables raise.
+    """
     statement = StatementScope(context, query)
     try:
         relation = query(parsed(tokens), Outside(statement))
@@ -36,7 +41,7 @@ def translate(tokens: Sequence[Token], context: SqlContext) -> Translation:
     alias = statement.alias()
     texts = ", ".join(f"{_shown(each)} AS c{at}" for at, each in enumerate(relation.columns(alias)))
     columns = list(zip(relation.names, map(_type, relation.values), strict=True))
-    return Translation(f"SELECT {texts} FROM ({relation.sql}) AS {alias}", columns)
+    return f"SELECT {texts} FROM ({relation.sql}) AS {alias}", columns
 
 
 def _shown(value: Value) -> str:
