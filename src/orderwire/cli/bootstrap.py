@@ -31,7 +31,6 @@ DEFAULT_ADDRESS = "127.0.0.1:7400"
 @click.option(
     "--listen",
     default=DEFAULT_ADDRESS,
-    show_default=True,
     help="HOST:PORT to listen on. Port 0 picks a free port.",
 )
 @click.option(
@@ -44,13 +43,11 @@ DEFAULT_ADDRESS = "127.0.0.1:7400"
     "--discovery-domain",
     metavar="NAME",
     default=DEFAULT_DOMAIN,
-    show_default=True,
     help="Discovery domain to serve. Participants with another --discovery-domain are rejected.",
 )
 @click.option(
     "--id-space",
     default=BootstrapSettings().id_space,
-    show_default=True,
     type=click.IntRange(1, ID_SPACE_MAX),
     help="Maximum number of concurrent participants.",
 )
@@ -58,7 +55,6 @@ DEFAULT_ADDRESS = "127.0.0.1:7400"
     "--lease",
     "lease_s",
     default=9.0,
-    show_default=True,
     type=click.FloatRange(min=0, min_open=True),
     help="Seconds until the id of an unresponsive participant is released. Participants renew "
     "their leases every 3 s.",

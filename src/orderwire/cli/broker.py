@@ -45,7 +45,7 @@ _RACK_CHARACTERS_MAX = 255
 
 def _milliseconds(name: str, default: int, help: str, most: int = (1 << 31) - 1) -> Decorator:
     limits = click.IntRange(1, most)
-    return click.option(name, default=default, show_default=True, type=limits, help=help)
+    return click.option(name, default=default, type=limits, help=help)
 
 
 def _check_rack(context: click.Context, option: click.Parameter, rack: str | None) -> str | None:
@@ -75,7 +75,6 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--listen",
     default="127.0.0.1:9092",
-    show_default=True,
     help="Address of the client listener. Port 0 picks a free port.",
 )
 @click.option(
@@ -87,7 +86,6 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--node-id",
     default=1,
-    show_default=True,
     type=click.IntRange(0, (1 << 31) - 1),
     help="Broker id, unique within a cluster.",
 )
@@ -104,7 +102,6 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--flush",
     default=Flush.GROUP.value,
-    show_default=True,
     type=click.Choice([flush.value for flush in Flush]),
     help="When a produce is acknowledged: once in the page cache (none), after an fsync shared "
     "with concurrent requests (group), or after its own fsync (message).",
@@ -112,42 +109,36 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--scrub-bytes-per-s",
     default=4 << 20,
-    show_default=True,
     type=click.IntRange(0, 1 << 40),
     help="Read rate of the background scan for corruption; 0 disables it.",
 )
 @click.option(
     "--cleaner-interval-ms",
     default=BrokerSettings().cleaner_interval_ns // 1_000_000,
-    show_default=True,
     type=click.IntRange(1, 86_400_000),
     help="How often the log cleaner looks for partitions to compact.",
 )
 @click.option(
     "--cleaner-keys",
     default=BrokerSettings().cleaner_keys_max,
-    show_default=True,
     type=click.IntRange(1),
     help="Distinct keys in one compaction pass; each takes about 21 bytes of memory.",
 )
 @click.option(
     "--partitions",
     default=1,
-    show_default=True,
     type=click.IntRange(1, TopicSettings().partitions_max),
     help="Default number of partitions per topic.",
 )
 @click.option(
     "--replication",
     default=3,
-    show_default=True,
     type=click.IntRange(1, REPLICAS_MAX),
     help="Default replication factor in a cluster. Missing replicas are added as brokers join.",
 )
 @click.option(
     "--preferred-after-s",
     default=30,
-    show_default=True,
     type=click.IntRange(0),
     help="Return leadership to the preferred replica after this many seconds in the ISR; 0 "
     "disables it.",
@@ -155,13 +146,11 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--auto-create/--no-auto-create",
     default=True,
-    show_default=True,
     help="Create unknown topics on first use.",
 )
 @click.option(
     "--rebalance-delay-ms",
     default=300,
-    show_default=True,
     type=click.IntRange(0),
     help="Time to wait for more members before an empty group's first rebalance.",
 )
@@ -177,14 +166,12 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--groups-max",
     default=_GROUPS.groups_max,
-    show_default=True,
     type=click.IntRange(1),
     help="Maximum number of consumer groups per coordinator.",
 )
 @click.option(
     "--offsets-retention-minutes",
     default=_GROUPS.offsets_retention_ns // _NS_PER_MINUTE,
-    show_default=True,
     type=click.IntRange(1, (1 << 31) - 1),
     help="Time for which a group without members keeps its offsets. Positions never expire.",
 )
@@ -225,6 +212,7 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--loop",
     default="auto",
+    show_default=False,
     type=click.Choice(["auto", "asyncio", "uvloop"]),
     help="Event loop; auto uses uvloop if it is installed.",
 )

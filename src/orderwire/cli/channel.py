@@ -36,7 +36,6 @@ DEFAULT_ADDRESS = "127.0.0.1:7500"
 @click.option(
     "--listen",
     default=DEFAULT_ADDRESS,
-    show_default=True,
     help="HOST:PORT to listen on, TCP and UDP. Port 0 picks a free port.",
 )
 @click.option(
@@ -52,21 +51,18 @@ DEFAULT_ADDRESS = "127.0.0.1:7500"
 @click.option(
     "--multicast-interface",
     default=RelaySettings().multicast_interface,
-    show_default=True,
     help="Address of the interface that sends multicast datagrams.",
 )
 @click.option(
     "--loss",
     default=0.0,
-    show_default=True,
     type=click.FloatRange(0, 1, max_open=True),
     help="Fraction of datagrams to drop for testing, independently for each member and direction.",
 )
-@click.option("--seed", default=0, show_default=True, help="Random seed for simulated packet loss.")
+@click.option("--seed", default=0, help="Random seed for simulated packet loss.")
 @click.option(
     "--repeats/--no-repeats",
     default=True,
-    show_default=True,
     help="Repeat small messages in the next datagram, so that a single loss needs no repair.",
 )
 @click.option(
@@ -82,11 +78,10 @@ DEFAULT_ADDRESS = "127.0.0.1:7500"
     help="Register as a relay in this ZooKeeper ensemble. The oldest relay of a group is active; "
     "the others are standbys.",
 )
-@click.option("--group", default="group", show_default=True, help="Group name in ZooKeeper.")
+@click.option("--group", default="group", help="Group name in ZooKeeper.")
 @click.option(
     "--session-ms",
     default=GROUP_SESSION_MS,
-    show_default=True,
     type=click.IntRange(SESSION_MS_MIN),
     help="ZooKeeper session timeout. A standby takes over when the active relay's session expires.",
 )

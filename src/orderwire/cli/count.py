@@ -37,11 +37,10 @@ _TOPIC = re.compile(r"([A-Za-z0-9._-][A-Za-z0-9._/-]{0,248})@(.+:\d+)")
     help="Compare with this file's counts; exit with status 1 if they differ.",
 )
 @click.option("--stream", is_flag=True, help="Also count with a streaming query, per time window.")
-@click.option("--window", default="1 second", show_default=True, help="Window length for --stream.")
+@click.option("--window", default="1 second", help="Window length for --stream.")
 @click.option(
     "--lateness",
     default="10 minutes",
-    show_default=True,
     help="Watermark delay for --stream: how late a message or its duplicate may arrive.",
 )
 @CLIENT_CONFIG

@@ -155,7 +155,6 @@ async def _open_writers(
     "--timeout",
     "timeout_s",
     default=10.0,
-    show_default=True,
     type=click.FloatRange(0, min_open=True),
     help="Seconds to wait for readers.",
 )

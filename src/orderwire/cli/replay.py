@@ -254,7 +254,6 @@ def _is_bag(path: Path) -> bool:
 @click.option(
     "--speed",
     default=1.0,
-    show_default=True,
     help="Playback speed: 1 keeps the recorded timing, 2 is twice as fast, 0 is unpaced.",
 )
 @click.option(
@@ -274,7 +273,6 @@ def _is_bag(path: Path) -> bool:
     "--wait-readers",
     type=click.IntRange(min=0),
     default=1,
-    show_default=True,
     help="Wait for this many readers on each topic before publishing. 0 does not wait.",
 )
 @json_option("Print the summary as a JSON object.")

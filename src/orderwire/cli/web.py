@@ -43,7 +43,6 @@ JOIN_S = 5.0
 @click.option(
     "--listen",
     default=CONSOLE_LISTEN,
-    show_default=True,
     metavar="HOST:PORT",
     help="Address of the console. Port 0 picks a free port. Beyond loopback it requires "
     "--https-cert, --https-key and --users.",
@@ -127,13 +126,10 @@ JOIN_S = 5.0
     metavar="NAME=HOST:PORT",
     help="Member of a static group to show instead of using discovery. Repeatable.",
 )
-@click.option(
-    "--discovery-domain", default=DEFAULT_DOMAIN, show_default=True, help="Domain to show."
-)
+@click.option("--discovery-domain", default=DEFAULT_DOMAIN, help="Domain to show.")
 @click.option(
     "--discovery-listen",
     default=DEFAULT_LISTEN,
-    show_default=True,
     metavar="HOST:PORT",
     help="Address for discovery, which the participants must be able to reach.",
 )

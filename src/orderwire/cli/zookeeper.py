@@ -30,7 +30,6 @@ def heap_option(name: str) -> Decorator:
     return click.option(
         name,
         default=HEAP_MIB,
-        show_default=True,
         type=click.IntRange(32),
         help="Maximum Java heap of the managed ZooKeeper server, in MiB.",
     )
@@ -42,11 +41,10 @@ def heap_option(name: str) -> Decorator:
 @click.option(
     "--port",
     default=2181,
-    show_default=True,
     type=click.IntRange(0, PORT_MAX),
     help="Port to listen on; 0 selects a free port.",
 )
-@click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
+@click.option("--host", default="127.0.0.1", help="Address to listen on.")
 @click.option(
     "--data",
     type=click.Path(path_type=Path, file_okay=False),

@@ -52,10 +52,9 @@ _STYLES = {Verdict.VALID: "green", Verdict.INVALID: "red", Verdict.UNKNOWN: "yel
     "--engine",
     type=click.Choice(["local", "spark"]),
     default="local",
-    show_default=True,
     help="Run the checks in this process (no Java needed) or on Spark.",
 )
-@click.option("--master", default="local[2]", show_default=True, help="Spark master URL.")
+@click.option("--master", default="local[2]", help="Spark master URL.")
 @click.option("--waiting", is_flag=True, help="Also check for needless hold-back (O3).")
 @click.option("--clocks", is_flag=True, help="Also check the recorded vector clocks (S1).")
 @click.option(

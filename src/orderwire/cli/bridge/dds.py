@@ -48,6 +48,7 @@ def _command(name: str, summary: str, example: str) -> click.Command:
         "--dds-domain",
         type=click.IntRange(0, 232),
         default=0,
+        show_default=False,
         envvar="ROS_DOMAIN_ID" if ros else None,
         help=f"DDS domain id. Default: {default_domain}.",
     )
@@ -62,7 +63,6 @@ def _command(name: str, summary: str, example: str) -> click.Command:
         "--merge-ms",
         type=click.FloatRange(0, 60_000),
         default=20.0,
-        show_default=True,
         help="How long a sample waits for those with an earlier source timestamp.",
     )
     @click.option(

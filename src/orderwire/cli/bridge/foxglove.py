@@ -20,7 +20,6 @@ from orderwire.recorder.foxglove import FoxgloveAdapter
     "patterns",
     multiple=True,
     default=("**",),
-    show_default=True,
     metavar="PATTERN",
     help=f"Serve these topics ({WILDCARDS_HELP}). Repeatable.",
 )
@@ -28,21 +27,18 @@ from orderwire.recorder.foxglove import FoxgloveAdapter
 @click.option(
     "--host",
     default="127.0.0.1",
-    show_default=True,
     help="Address of the WebSocket server. Any but loopback needs --insecure.",
 )
 @click.option(
     "--port",
     type=click.IntRange(0, 65_535),
     default=8765,
-    show_default=True,
     help="Port of the WebSocket server; 0 picks a free one.",
 )
 @click.option(
     "--backlog",
     type=click.IntRange(1, 1 << 24),
     default=1_024,
-    show_default=True,
     help="Messages buffered per client. A slow client misses the oldest ones.",
 )
 @joins_group(None)

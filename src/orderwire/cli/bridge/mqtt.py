@@ -42,7 +42,6 @@ _PROTOCOLS = {
     "--protocol",
     type=click.Choice(list(_PROTOCOLS)),
     default="auto",
-    show_default=True,
     help="MQTT version. auto is 5, or 3.1.1 if the server refuses that.",
 )
 @click.option("--username", metavar="USER", help="MQTT user, if --url has none.")
@@ -61,7 +60,6 @@ _PROTOCOLS = {
     "--mqtt-queue",
     type=click.IntRange(0),
     default=QUEUE_DEFAULT,
-    show_default=True,
     metavar="N",
     help="Messages that the server queues for the bridge, in Mosquitto max_queued_messages. It "
     "determines how far back the gap of an overflow reaches.",
@@ -83,6 +81,7 @@ _PROTOCOLS = {
     "--max-age-ms",
     type=click.IntRange(0, SESSION_S * 1_000),
     default=0,
+    show_default=False,
     help="Drop older --out samples, such as the commands of an outage, unless they are retained. "
     "Default: 0, which is no limit.",
 )

@@ -73,21 +73,18 @@ def command() -> None:
 @click.option(
     "--replicas",
     default=3,
-    show_default=True,
     type=click.IntRange(1, REPLICAS_MAX),
     help="Number of brokers.",
 )
 @click.option(
     "--replication",
     default=3,
-    show_default=True,
     type=click.IntRange(1, REPLICAS_MAX),
     help="Default replication factor, capped at the number of brokers.",
 )
 @click.option(
     "--mode",
     default=Mode.ACTIVE_STANDBY.value,
-    show_default=True,
     type=click.Choice([mode.value for mode in Mode]),
     help="Default replication mode: followers replicate the leader (active-standby), the leader "
     "distributes batches among replicas (active-active), or every replica accepts writes "

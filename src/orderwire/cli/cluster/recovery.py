@@ -70,7 +70,6 @@ _NODE_ID = click.IntRange(0, BROKER_ID_MAX)
 @click.option(
     "--replication",
     default=3,
-    show_default=True,
     type=click.IntRange(1, REPLICAS_MAX),
     help="Replication factor that a standalone broker's topics reach as more brokers join.",
 )

@@ -67,7 +67,6 @@ _UNUSED = (
     "timeout_s",
     type=click.FloatRange(0.1, 600),
     default=5.0,
-    show_default=True,
     help="Seconds to wait for each service or peer.",
 )
 @click.option("--strict", is_flag=True, help="Exit with status 1 for warnings too.")

@@ -105,7 +105,6 @@ def _required_without_files(
     "--lake",
     "lake_path",
     default="lake",
-    show_default=True,
     type=StoragePath(file_okay=False),
     help="Folder or s3:// URL of the lake, created if missing. On a cluster, a folder must be "
     "mounted at the same path on the driver and all executors.",
@@ -333,7 +332,6 @@ def _required_without_files(
     "--format",
     "source_format",
     default="orderwire",
-    show_default=True,
     help=f"Decode --table as {_FORMATS}. Otherwise the Spark data source: orderwire or kafka.",
 )
 @click.option(

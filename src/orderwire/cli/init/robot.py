@@ -47,6 +47,7 @@ _ROS_VARIABLES = (
     "--dds-domain",
     type=click.IntRange(0, 232),
     default=0,
+    show_default=False,
     envvar="ROS_DOMAIN_ID",
     help="The robot's ROS domain. Default: $ROS_DOMAIN_ID, or 0.",
 )

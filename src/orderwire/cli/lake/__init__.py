@@ -53,7 +53,6 @@ def status(location: str, tables: tuple[str, ...], as_json: bool) -> None:
     "--target-mib",
     type=click.IntRange(1, 1 << 20),
     default=128,
-    show_default=True,
     help="Approximate size of the merged files.",
 )
 @click.option(

@@ -56,7 +56,6 @@ _Item: TypeAlias = dict[str, Any]
     metavar="SECONDS",
     type=click.FloatRange(0, min_open=True),
     default=10.0,
-    show_default=True,
     help="The length of the window before each selected row. A latched input may be older.",
 )
 @click.option(

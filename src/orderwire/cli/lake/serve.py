@@ -48,7 +48,6 @@ _DEFAULTS = Limits()
 @click.option(
     "--listen",
     default="127.0.0.1:3306",
-    show_default=True,
     metavar="HOST:PORT",
     help="Address of the service. Port 0 picks a free port. Beyond loopback it requires "
     "--tls-cert, --tls-key and --users.",
@@ -76,28 +75,24 @@ _DEFAULTS = Limits()
     "--max-seconds",
     type=click.IntRange(1, 86_400),
     default=int(_DEFAULTS.seconds),
-    show_default=True,
     help="Time limit of a query, including its wait for others.",
 )
 @click.option(
     "--max-rows",
     type=click.IntRange(1, 10**12),
     default=_DEFAULTS.rows,
-    show_default=True,
     help="A result with more rows is an error.",
 )
 @click.option(
     "--max-mib",
     type=click.IntRange(1, 1 << 20),
     default=_DEFAULTS.mib,
-    show_default=True,
     help="A larger result is an error.",
 )
 @click.option(
     "--max-queries",
     type=click.IntRange(1, 64),
     default=_DEFAULTS.queries,
-    show_default=True,
     help="Queries that run at the same time. Others wait.",
 )
 @click.option(

@@ -45,7 +45,6 @@ from orderwire.server.sql.limits import UNLIMITED
 @click.option(
     "--time-zone",
     default="UTC",
-    show_default=True,
     metavar="ZONE",
     help="Zone of the times and days in the query and its result, such as Europe/Berlin.",
 )
@@ -54,7 +53,6 @@ from orderwire.server.sql.limits import UNLIMITED
     "--dialect",
     type=click.Choice(["spark", "mysql"]),
     default="spark",
-    show_default=True,
     help="mysql gives MySQL's answers, and runs on DuckDB, which is faster and needs no Java.",
 )
 @session_options(

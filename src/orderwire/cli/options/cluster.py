@@ -77,7 +77,6 @@ class MemberOptions(ZookeeperOptions, frozen=True, kw_only=True):
 session_option = click.option(
     "--session-ms",
     default=6_000,
-    show_default=True,
     type=click.IntRange(SESSION_MS_MIN),
     help="ZooKeeper session timeout, after which an unresponsive broker is declared failed.",
 )
@@ -106,7 +105,6 @@ member_options = combined(
     click.option(
         "--internal-listen",
         default="127.0.0.1:0",
-        show_default=True,
         help="Address of the inter-broker listener.",
     ),
     click.option(

@@ -29,7 +29,6 @@ gauge_options = combined(
         "--gauges-max",
         type=click.IntRange(1),
         default=SERIES_MAX,
-        show_default=True,
         metavar="N",
         help="Limit on the pairs of a topic and a field that --gauge exports.",
     ),

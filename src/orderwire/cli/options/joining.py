@@ -206,7 +206,11 @@ def joins_group(default_order: str | None) -> Callable[[Callable[..., None]], Ca
         zookeeper_options,
         protected,
         click.option(
-            "--me", default="", metavar="NAME", help="Name of this participant. Default: cli-PID."
+            "--me",
+            default="",
+            show_default=False,
+            metavar="NAME",
+            help="Name of this participant. Default: cli-PID.",
         ),
         click.option(
             "--address",
@@ -242,7 +246,6 @@ def joins_group(default_order: str | None) -> Callable[[Callable[..., None]], Ca
         click.option(
             "--discovery-domain",
             default=DEFAULT_DOMAIN,
-            show_default=True,
             metavar="NAME",
             help="Discovery domain to join, as Participant(domain=NAME) in Python. Only its "
             "participants discover each other.",
@@ -250,7 +253,6 @@ def joins_group(default_order: str | None) -> Callable[[Callable[..., None]], Ca
         click.option(
             "--listen",
             default="127.0.0.1:0",
-            show_default=True,
             metavar="HOST:PORT",
             help="Address for discovery; 0.0.0.0 or [::] serves every network. Port 0 picks a "
             "free port.",
@@ -263,7 +265,6 @@ def joins_group(default_order: str | None) -> Callable[[Callable[..., None]], Ca
         click.option(
             "--data-port",
             default=0,
-            show_default=True,
             type=click.IntRange(0, PORT_MAX),
             help="TCP and UDP port for data. 0 picks a free port.",
         ),
@@ -297,7 +298,6 @@ def joins_group(default_order: str | None) -> Callable[[Callable[..., None]], Ca
         click.option(
             "--run",
             default="run",
-            show_default=True,
             help="Run name in the trace. Use the same name for all participants.",
         ),
         click.option(
@@ -312,7 +312,6 @@ def joins_group(default_order: str | None) -> Callable[[Callable[..., None]], Ca
             "order_name",
             type=click.Choice((*ORDERS, *(name for name in ALGORITHMS if name not in ORDERS))),
             default=default_order,
-            show_default=default_order is not None,
             help="Ordering guarantee or algorithm. Writers and readers must use the same one.",
         ),
         click.option(
@@ -325,6 +324,7 @@ def joins_group(default_order: str | None) -> Callable[[Callable[..., None]], Ca
         click.option(
             "--domain",
             default="",
+            show_default=False,
             metavar="NAME",
             help="Ordering domain, as Fifo(domain=NAME) in Python: topics with the same order and "
             "NAME are ordered together. To select peers, use --discovery-domain.",

@@ -71,7 +71,6 @@ class _ServerCommand(ConfiguredCommand):
             click.Option(
                 ["--log-level"],
                 default="info",
-                show_default=True,
                 type=click.Choice(_LEVELS, case_sensitive=False),
                 envvar=LOG_LEVEL_VARIABLE,
                 help="Least severe level that is logged to standard error.",

@@ -46,7 +46,6 @@ INPUT_FORMAT = click.option(
     "--input-format",
     type=click.Choice(["lines", "json"]),
     default="lines",
-    show_default=True,
     help='With json, each line is {"data": TEXT} or {"data_base64": BYTES}, as --json prints.',
 )
 
@@ -294,7 +293,12 @@ def _stop_on_closed_output(stop: asyncio.Event) -> Iterator[None]:
     "--write", "topic", metavar="TOPIC", help="Publish each line of standard input to this topic."
 )
 @INPUT_FORMAT
-@click.option("--wait-readers", default=0, help="Wait for this many readers before publishing.")
+@click.option(
+    "--wait-readers",
+    default=0,
+    show_default=False,
+    help="Wait for this many readers before publishing.",
+)
 @click.option(
     "--message-lifetime-ms",
     type=float,

@@ -40,7 +40,6 @@ _NOT_MISSED = ("unclaimed", "unsent", "unconfirmed")
     "patterns",
     multiple=True,
     default=("**",),
-    show_default=True,
     metavar="PATTERN",
     help=f"Record these topics ({WILDCARDS_HELP}). Repeatable.",
 )

@@ -152,7 +152,8 @@ class SectionedCommand(click.Command):
     `sections` maps titles to space-separated flags, in which `*` matches any text. It adds sections
     and overrides the shared ones: `{OWN: "--seed"}` is for a command whose --seed is a random seed.
     An option that no section names is the command's own. Options appear in the order in which they
-    are declared in the first section, and in the order of the flags in the others.
+    are declared in the first section, and in the order of the flags in the others. Each shows its
+    default, unless it has `show_default=False`.
     """
 
     def __init__(
@@ -160,6 +161,9 @@ class SectionedCommand(click.Command):
     ) -> None:
         """The other parameters are those of `click.Command`."""
         super().__init__(*arguments, **settings)
+        for option in self.params:
+            if isinstance(option, click.Option) and option.show_default is None:
+                option.show_default = True
         self._sections = sections or {}
         self.brief: Brief | None = None
         """What `--help` shows; None if it shows everything."""

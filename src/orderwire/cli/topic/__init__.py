@@ -96,7 +96,7 @@ def servers_options(function: Wrapped) -> Wrapped:
     def wrapped(*arguments: Any, bootstrap: str, client_config: dict[str, str], **rest: Any) -> Any:
         return function(*arguments, servers=Servers(bootstrap, client_config), **rest)
 
-    option = address_option("--bootstrap", default="127.0.0.1:9092", show_default=True)
+    option = address_option("--bootstrap", default="127.0.0.1:9092")
     return option(CLIENT_CONFIG(wrapped))
 
 
@@ -199,7 +199,6 @@ def command() -> None:
 @click.option(
     "--partitions",
     default=1,
-    show_default=True,
     type=click.IntRange(1),
     help="Number of partitions.",
 )
@@ -530,6 +529,7 @@ def _remove_aliases(servers: Servers, names: tuple[str, ...]) -> None:
     "source",
     type=click.File("rb"),
     default="-",
+    show_default=False,
     help="Input file. Default: standard input.",
 )
 @click.option(
@@ -538,12 +538,11 @@ def _remove_aliases(servers: Servers, names: tuple[str, ...]) -> None:
     help="Split the input into messages of this many bytes. Default: one message per line.",
 )
 @click.option("--key", help="Key of every message.")
-@click.option("--partition", default=-1, help="Write to this partition only.")
+@click.option("--partition", default=-1, show_default=False, help="Write to this partition only.")
 @click.option(
     "--compression",
     default="none",
     type=click.Choice(["none", "gzip", "snappy", "lz4", "zstd"]),
-    show_default=True,
     help="Compression codec for record batches.",
 )
 @servers_options

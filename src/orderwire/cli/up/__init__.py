@@ -46,7 +46,6 @@ GAUGE_FILE = "gauges.json"
 @click.option(
     "--data",
     default="orderwire-data",
-    show_default=True,
     type=click.Path(path_type=Path, file_okay=False),
     help="Directory for the data and log files of all services.",
 )
@@ -72,7 +71,6 @@ GAUGE_FILE = "gauges.json"
 @click.option(
     "--listen",
     default="127.0.0.1:9092",
-    show_default=True,
     metavar="HOST:PORT",
     help="The deployment's address (TCP and UDP). 0.0.0.0 serves every IPv4 network, and [::] "
     "IPv6 too. Port 0 picks a free port.",
@@ -105,7 +103,6 @@ GAUGE_FILE = "gauges.json"
 @click.option(
     "--web",
     default=CONSOLE_LISTEN,
-    show_default=True,
     metavar="HOST:PORT",
     help="Address of the web console. If the port is taken, a free one is used.",
 )
