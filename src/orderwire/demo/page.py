@@ -28,7 +28,7 @@ from orderwire.demo.settings import CONTROL, DISCOVERY, LIFETIME_MS, ORDERED, An
 
 
 def write_page(folder: Path, settings: AnalystSettings, found: DemoFindings) -> Path:
-    """Write figures (SVG, PNG) and `audit.pages.html` into the folder; return the page's path."""
+    """Write figures (SVG, PNG) and `report.html` into the folder; return the page's path."""
     path = folder / "report.html"
     told = summary(found, path)
     figures = folder / "figures"

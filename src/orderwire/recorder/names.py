@@ -1,1 +1,0 @@
-"""Orderwire names for another system's topics. Ingest shares them, so the kernel defines them."""
