@@ -7,12 +7,13 @@ import click
 
 from orderwire.base import NS_PER_S
 from orderwire.base.open_files import raise_limit
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.joining import DEFAULT_DOMAIN
 from orderwire.cli.options.protection import check_listen, credentials, protected
 from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json, progress
-from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.cli.shell.running import END_WITH_INPUT, run_until_stopped
 from orderwire.messaging.discovery.core.settings import ID_SPACE_MAX, BootstrapSettings
 from orderwire.messaging.discovery.sockets.bootstrap_service import BootstrapService
 from orderwire.messaging.discovery.sockets.transport import DiscoveryTransport
@@ -30,7 +31,6 @@ DEFAULT_ADDRESS = "127.0.0.1:7400"
 @click.option(
     "--listen",
     default=DEFAULT_ADDRESS,
-    show_default=True,
     help="HOST:PORT to listen on. Port 0 picks a free port.",
 )
 @click.option(
@@ -43,13 +43,11 @@ DEFAULT_ADDRESS = "127.0.0.1:7400"
     "--discovery-domain",
     metavar="NAME",
     default=DEFAULT_DOMAIN,
-    show_default=True,
     help="Discovery domain to serve. Participants with another --discovery-domain are rejected.",
 )
 @click.option(
     "--id-space",
     default=BootstrapSettings().id_space,
-    show_default=True,
     type=click.IntRange(1, ID_SPACE_MAX),
     help="Maximum number of concurrent participants.",
 )
@@ -57,7 +55,6 @@ DEFAULT_ADDRESS = "127.0.0.1:7400"
     "--lease",
     "lease_s",
     default=9.0,
-    show_default=True,
     type=click.FloatRange(min=0, min_open=True),
     help="Seconds until the id of an unresponsive participant is released. Participants renew "
     "their leases every 3 s.",
@@ -75,12 +72,7 @@ DEFAULT_ADDRESS = "127.0.0.1:7400"
 )
 @protected
 @END_WITH_INPUT
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print the address at startup and the counters at exit as JSON lines.",
-)
+@json_option("Print the address at startup and the counters at exit as JSON lines.")
 def command(
     listen: str,
     advertise: str | None,
@@ -94,7 +86,6 @@ def command(
     tls_ca: Path | None,
     insecure: bool,
     as_json: bool,
-    tied: bool = False,
 ) -> None:
     """Run the bootstrap server of a discovery domain.
 
@@ -113,8 +104,6 @@ def command(
         return (await looked_up(listen))[1][0]
 
     async def work(stop: asyncio.Event) -> int:
-        if tied:
-            end_with_input(asyncio.get_running_loop(), stop)
         transport = await DiscoveryTransport.open(
             listen,
             domain=domain,

@@ -25,14 +25,16 @@ from orderwire.broker.server.metrics import BrokerMetrics
 from orderwire.broker.server.server import BrokerServer
 from orderwire.broker.settings import BrokerSettings
 from orderwire.broker.transactions.model import TransactionSettings
-from orderwire.cli.options.broker_security import security_of, security_options
-from orderwire.cli.options.cluster import member_options, taken
+from orderwire.cli.options.broker_security import SecurityOptions, security_options
+from orderwire.cli.options.cluster import MemberOptions, member_options
+from orderwire.cli.options.declaring import Decorator, json_option, taken
 from orderwire.cli.options.listeners import LISTENER_OPTION, Settings, listeners_of, parse_address
 from orderwire.cli.options.pairs import pairs
 from orderwire.cli.options.server import is_monitored, monitor, server_command
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, progress
-from orderwire.cli.shell.running import end_with_input
+from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input
 from orderwire.net.addresses import is_loopback, join_address
 from orderwire.net.monitoring.families import MetricSource
 
@@ -41,11 +43,9 @@ _NS_PER_MINUTE = 60 * NS_PER_S
 _RACK_CHARACTERS_MAX = 255
 
 
-def _milliseconds(
-    name: str, default: int, help: str, most: int = (1 << 31) - 1
-) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def _milliseconds(name: str, default: int, help: str, most: int = (1 << 31) - 1) -> Decorator:
     limits = click.IntRange(1, most)
-    return click.option(name, default=default, show_default=True, type=limits, help=help)
+    return click.option(name, default=default, type=limits, help=help)
 
 
 def _check_rack(context: click.Context, option: click.Parameter, rack: str | None) -> str | None:
@@ -75,7 +75,6 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--listen",
     default="127.0.0.1:9092",
-    show_default=True,
     help="Address of the client listener. Port 0 picks a free port.",
 )
 @click.option(
@@ -87,7 +86,6 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--node-id",
     default=1,
-    show_default=True,
     type=click.IntRange(0, (1 << 31) - 1),
     help="Broker id, unique within a cluster.",
 )
@@ -104,7 +102,6 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--flush",
     default=Flush.GROUP.value,
-    show_default=True,
     type=click.Choice([flush.value for flush in Flush]),
     help="When a produce is acknowledged: once in the page cache (none), after an fsync shared "
     "with concurrent requests (group), or after its own fsync (message).",
@@ -112,42 +109,36 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--scrub-bytes-per-s",
     default=4 << 20,
-    show_default=True,
     type=click.IntRange(0, 1 << 40),
     help="Read rate of the background scan for corruption; 0 disables it.",
 )
 @click.option(
     "--cleaner-interval-ms",
     default=BrokerSettings().cleaner_interval_ns // 1_000_000,
-    show_default=True,
     type=click.IntRange(1, 86_400_000),
     help="How often the log cleaner looks for partitions to compact.",
 )
 @click.option(
     "--cleaner-keys",
     default=BrokerSettings().cleaner_keys_max,
-    show_default=True,
     type=click.IntRange(1),
     help="Distinct keys in one compaction pass; each takes about 21 bytes of memory.",
 )
 @click.option(
     "--partitions",
     default=1,
-    show_default=True,
     type=click.IntRange(1, TopicSettings().partitions_max),
     help="Default number of partitions per topic.",
 )
 @click.option(
     "--replication",
     default=3,
-    show_default=True,
     type=click.IntRange(1, REPLICAS_MAX),
     help="Default replication factor in a cluster. Missing replicas are added as brokers join.",
 )
 @click.option(
     "--preferred-after-s",
     default=30,
-    show_default=True,
     type=click.IntRange(0),
     help="Return leadership to the preferred replica after this many seconds in the ISR; 0 "
     "disables it.",
@@ -155,13 +146,11 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--auto-create/--no-auto-create",
     default=True,
-    show_default=True,
     help="Create unknown topics on first use.",
 )
 @click.option(
     "--rebalance-delay-ms",
     default=300,
-    show_default=True,
     type=click.IntRange(0),
     help="Time to wait for more members before an empty group's first rebalance.",
 )
@@ -177,14 +166,12 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--groups-max",
     default=_GROUPS.groups_max,
-    show_default=True,
     type=click.IntRange(1),
     help="Maximum number of consumer groups per coordinator.",
 )
 @click.option(
     "--offsets-retention-minutes",
     default=_GROUPS.offsets_retention_ns // _NS_PER_MINUTE,
-    show_default=True,
     type=click.IntRange(1, (1 << 31) - 1),
     help="Time for which a group without members keeps its offsets. Positions never expire.",
 )
@@ -225,14 +212,13 @@ def _check_rack(context: click.Context, option: click.Parameter, rack: str | Non
 @click.option(
     "--loop",
     default="auto",
+    show_default=False,
     type=click.Choice(["auto", "asyncio", "uvloop"]),
     help="Event loop; auto uses uvloop if it is installed.",
 )
-@click.option(
-    "--end-with-input", "tied", is_flag=True, hidden=True, help="Exit when standard input closes."
-)
+@END_WITH_INPUT
 @click.option("--deployment-ports", default="", hidden=True, help="Set by `orderwire up`.")
-@click.option("--json", "as_json", is_flag=True, help="Print the address as JSON once listening.")
+@json_option("Print the address as JSON once listening.")
 def command(
     data: Path,
     listen: str,
@@ -251,7 +237,6 @@ def command(
     limit: tuple[str, ...],
     insecure: bool,
     loop: str,
-    tied: bool,
     as_json: bool,
     groups_max: int = _GROUPS.groups_max,
     listener: tuple[Settings, ...] = (),
@@ -265,7 +250,7 @@ def command(
     The broker stores its topics under --data and runs until SIGINT or SIGTERM.
     """
     host, port = parse_address(listen, "--listen")
-    secured = security_of(member)
+    secured = taken(SecurityOptions, member)
     if not insecure and not is_loopback(host) and not secured.is_protected:
         raise click.UsageError(
             f"--listen {listen} is reachable from other machines without both encryption and "
@@ -281,8 +266,8 @@ def command(
     refusal = check_configs(defaults)
     if refusal is not None:
         raise click.UsageError(f"--topic-config: {refusal.message}")
-    try:
-        joined = taken(member).joined(insecure=insecure)
+    with reported_as(click.UsageError, LocalProtocolError, ValueError):
+        joined = taken(MemberOptions, member).joined(insecure=insecure)
         tls = secured.tls()
         groups = GroupSettings(
             initial_rebalance_delay_ns=rebalance_delay_ms * NS_PER_MS,
@@ -293,8 +278,6 @@ def command(
             consumer_heartbeat_interval_ns=member["group_consumer_heartbeat_interval_ms"]
             * NS_PER_MS,
         )
-    except (LocalProtocolError, ValueError) as error:
-        raise click.UsageError(str(error)) from None
     allow_single_member = "min.insync.replicas" not in defaults
     if joined is not None:
         defaults.setdefault("min.insync.replicas", "2")
@@ -318,10 +301,8 @@ def command(
             id_expiration_ms=member["transactional_id_expiration_ms"],
         ),
     )
-    try:
+    with reported_as(click.UsageError, msgspec.ValidationError, prefix="--limit: "):
         limits = msgspec.convert(pairs(limit, "--limit"), BrokerLimits, strict=False)
-    except msgspec.ValidationError as error:
-        raise click.UsageError(f"--limit: {error}") from None
     told = None if advertise is None else parse_address(advertise, "--advertise")
 
     async def run() -> int:
@@ -340,8 +321,7 @@ def command(
         )
         server.deployment_ports = deployment_ports.encode()
         stop = asyncio.Event()
-        if tied:
-            end_with_input(server.loop, stop)
+        end_with_input(server.loop, stop)
         for number in (signal.SIGINT, signal.SIGTERM):
             server.loop.add_signal_handler(number, stop.set)
         server.failed.add_done_callback(lambda _: stop.set())
@@ -379,11 +359,9 @@ def command(
     sys.setswitchinterval(0.00025)
     gc.freeze()  # a full collection blocks the event loop; spare it the imported modules
     gc.set_threshold(2_000, 20, 25)  # and run one only per million new objects
-    try:
-        with asyncio.Runner(loop_factory=loop_factory(loop)) as runner:
-            sys.exit(runner.run(run()))
-    except (OrderwireError, OSError) as error:
-        raise click.ClickException(str(error)) from error
+    runner = asyncio.Runner(loop_factory=loop_factory(loop))
+    with reported_as(click.ClickException, OrderwireError, OSError), runner:
+        sys.exit(runner.run(run()))
 
 
 def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop] | None:

@@ -8,16 +8,16 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from orderwire.base import NS_PER_MS, LocalProtocolError
-from orderwire.cli.options.protection import check_listen, credentials, protected
+from orderwire.base import NS_PER_MS
+from orderwire.cli.options.declaring import json_option
+from orderwire.cli.options.protection import check_listen, credentials, listen_host, protected
 from orderwire.cli.options.server import monitor, server_command
 from orderwire.cli.options.zookeeper import ZookeeperOptions, zookeeper_options
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json, progress
-from orderwire.cli.shell.running import end_with_input, run_until_stopped
+from orderwire.cli.shell.running import END_WITH_INPUT, run_until_stopped
 from orderwire.messaging.total.sockets.relay import ChannelRelay, RelaySettings
 from orderwire.net.addresses import is_wildcard, join_address, looked_up, split_address
-from orderwire.net.datagram import Address
 from orderwire.net.monitoring.families import Family, MetricSource, by, counter, gauge
 from orderwire.net.zookeeper.access import GROUP_SESSION_MS, SESSION_MS_MIN
 
@@ -36,7 +36,6 @@ DEFAULT_ADDRESS = "127.0.0.1:7500"
 @click.option(
     "--listen",
     default=DEFAULT_ADDRESS,
-    show_default=True,
     help="HOST:PORT to listen on, TCP and UDP. Port 0 picks a free port.",
 )
 @click.option(
@@ -52,21 +51,18 @@ DEFAULT_ADDRESS = "127.0.0.1:7500"
 @click.option(
     "--multicast-interface",
     default=RelaySettings().multicast_interface,
-    show_default=True,
     help="Address of the interface that sends multicast datagrams.",
 )
 @click.option(
     "--loss",
     default=0.0,
-    show_default=True,
     type=click.FloatRange(0, 1, max_open=True),
     help="Fraction of datagrams to drop for testing, independently for each member and direction.",
 )
-@click.option("--seed", default=0, show_default=True, help="Random seed for simulated packet loss.")
+@click.option("--seed", default=0, help="Random seed for simulated packet loss.")
 @click.option(
     "--repeats/--no-repeats",
     default=True,
-    show_default=True,
     help="Repeat small messages in the next datagram, so that a single loss needs no repair.",
 )
 @click.option(
@@ -82,29 +78,17 @@ DEFAULT_ADDRESS = "127.0.0.1:7500"
     help="Register as a relay in this ZooKeeper ensemble. The oldest relay of a group is active; "
     "the others are standbys.",
 )
-@click.option("--group", default="group", show_default=True, help="Group name in ZooKeeper.")
+@click.option("--group", default="group", help="Group name in ZooKeeper.")
 @click.option(
     "--session-ms",
     default=GROUP_SESSION_MS,
-    show_default=True,
     type=click.IntRange(SESSION_MS_MIN),
     help="ZooKeeper session timeout. A standby takes over when the active relay's session expires.",
 )
 @zookeeper_options
 @protected
-@click.option(
-    "--end-with-input",
-    "tied",
-    is_flag=True,
-    hidden=True,
-    help="Exit when standard input is closed.",
-)
-@click.option(
-    "--json",
-    "as_json",
-    is_flag=True,
-    help="Print the address at startup and the counters at exit as JSON lines.",
-)
+@END_WITH_INPUT
+@json_option("Print the address at startup and the counters at exit as JSON lines.")
 def command(
     listen: str,
     multicast: str | None,
@@ -117,7 +101,6 @@ def command(
     group: str,
     session_ms: int,
     insecure: bool,
-    tied: bool,
     as_json: bool,
     tls_cert: Path | None = None,
     tls_key: Path | None = None,
@@ -135,10 +118,7 @@ def command(
 
     With --tls-cert the relay encrypts its traffic.
     """
-    try:
-        host, _ = split_address(listen)
-    except LocalProtocolError as error:
-        raise click.UsageError(f"--listen: {error}") from None
+    host = listen_host(listen)
     _refuse_idle(zookeeper, multicast)
     if zookeeper is not None and is_wildcard(host) and not on_zookeeper_host:
         raise click.UsageError(
@@ -148,11 +128,9 @@ def command(
     check_listen(listen, is_protected=insecure or tls_cert is not None)
 
     async def work(stop: asyncio.Event) -> int:
-        if tied:
-            end_with_input(asyncio.get_running_loop(), stop)
         _, address = await looked_up(listen)
         settings = RelaySettings(
-            multicast=_group(multicast),
+            multicast=None if multicast is None else split_address(multicast),
             multicast_interface=multicast_interface,
             loss=loss,
             seed=seed,
@@ -207,11 +185,6 @@ def _metrics(relay: ChannelRelay) -> list[Family]:
         counter("relay_send_errors", "Datagrams that could not be sent.", relay.send_errors),
         counter("relay_events", "The counters printed at exit.", by("event", relay.counters)),
     ]
-
-
-def _group(text: str | None) -> Address | None:
-    """Parse GROUP:PORT. Raises LocalProtocolError."""
-    return None if text is None else split_address(text)
 
 
 def _refuse_idle(zookeeper: str | None, multicast: str | None) -> None:

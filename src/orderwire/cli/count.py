@@ -15,6 +15,7 @@ from orderwire.cli.options.address import source_argument
 from orderwire.cli.options.client_config import CLIENT_CONFIG
 from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import JSON, MASTER, session
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit_json, plain_console, progress
 from orderwire.pipeline.analysis.text_count import TextCounts, count_text, total
@@ -36,11 +37,10 @@ _TOPIC = re.compile(r"([A-Za-z0-9._-][A-Za-z0-9._/-]{0,248})@(.+:\d+)")
     help="Compare with this file's counts; exit with status 1 if they differ.",
 )
 @click.option("--stream", is_flag=True, help="Also count with a streaming query, per time window.")
-@click.option("--window", default="1 second", show_default=True, help="Window length for --stream.")
+@click.option("--window", default="1 second", help="Window length for --stream.")
 @click.option(
     "--lateness",
     default="10 minutes",
-    show_default=True,
     help="Watermark delay for --stream: how late a message or its duplicate may arrive.",
 )
 @CLIENT_CONFIG
@@ -69,10 +69,8 @@ def command(
     """
     found = _TOPIC.fullmatch(source)
     lake_folder = locate(StoragePath().convert(source, None, None))
-    try:
+    with reported_as(click.ClickException, OSError, prefix=f"cannot read {source}: "):
         known = found is not None or (topic is not None and lake_folder.is_dir())
-    except OSError as error:
-        raise click.ClickException(f"cannot read {source}: {error}") from None
     if not known:
         raise click.UsageError(f"{source!r} is neither TOPIC@HOST:PORT nor a lake with --topic")
     if stream and found is None:

@@ -15,6 +15,8 @@ from orderwire.broker.storage.restored_logins import (
     read_users,
 )
 from orderwire.broker.storage.restores import format_date
+from orderwire.cli.options.declaring import json_option
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, progress
 
@@ -36,17 +38,15 @@ _DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)
     help="The directory that the restore replaced. Default: any next to --data that has its name "
     "and a suffix.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option()
 def restored(data: Path, replaced: Path | None, as_json: bool) -> None:
     """List the logins that changed between a backup and its restore, and what to do about each.
 
     Run it on a broker's host, once the restored broker has started. A login leaves the list when
     you revoke or enrol it.
     """
-    try:
+    with reported_as(click.ClickException, OrderwireError, OSError):
         _report(data, replaced, as_json=as_json)
-    except (OrderwireError, OSError) as error:
-        raise click.ClickException(str(error)) from None
 
 
 def _brokers(data: Path) -> list[Path]:

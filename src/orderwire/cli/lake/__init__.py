@@ -7,16 +7,14 @@ from typing import Any
 
 import click
 import msgspec
-from deltalake.exceptions import DeltaError
-from pyarrow import ArrowException
 from rich.table import Table
 
-from orderwire.base import NS_PER_MS, OrderwireError
+from orderwire.base import NS_PER_MS
 from orderwire.cli.lake import causes, explain, gaps, readings, serve, sql
-from orderwire.cli.lake.empty import no_tables
-from orderwire.cli.options.paths import StoragePath
+from orderwire.cli.lake.opening import lake_option, no_tables, opened_lake
 from orderwire.cli.options.spark import JSON, session
-from orderwire.cli.options.times import TIME_HELP, time_ns
+from orderwire.cli.options.times import TIME_HELP, time_option
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import emit, emit_json, escape_controls, plain_console, progress
 from orderwire.pipeline.errors import OptionError
@@ -24,33 +22,18 @@ from orderwire.pipeline.maintenance import operations
 from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
 
-_LAKE = click.option(
-    "--lake",
-    "location",
-    default="lake",
-    show_default=True,
-    type=StoragePath(file_okay=False),
-    help="Folder or s3:// URL of the lake.",
-)
 _TABLES = click.option(
     "--table", "tables", multiple=True, help="Only this table. Repeatable. Default: all tables."
 )
 
 
-@click.group()
+@click.group(commands=[gaps.command, explain.command, sql.command, serve.command, causes.command])
 def command() -> None:
     """Query, inspect or maintain a lake, or erase rows from it. Spark needs Java."""
 
 
-command.add_command(gaps.command)
-command.add_command(explain.command)
-command.add_command(sql.command)
-command.add_command(serve.command)
-command.add_command(causes.command)
-
-
 @command.command()
-@_LAKE
+@lake_option()
 @_TABLES
 @JSON
 def status(location: str, tables: tuple[str, ...], as_json: bool) -> None:
@@ -64,13 +47,12 @@ def status(location: str, tables: tuple[str, ...], as_json: bool) -> None:
 
 
 @command.command(cls=SectionedCommand)
-@_LAKE
+@lake_option()
 @_TABLES
 @click.option(
     "--target-mib",
     type=click.IntRange(1, 1 << 20),
     default=128,
-    show_default=True,
     help="Approximate size of the merged files.",
 )
 @click.option(
@@ -99,7 +81,7 @@ def optimize(
 
 
 @command.command()
-@_LAKE
+@lake_option()
 @_TABLES
 @click.option(
     "--retain-hours",
@@ -136,7 +118,7 @@ def vacuum(
 
 
 @command.command()
-@_LAKE
+@lake_option()
 @_TABLES
 @JSON
 def repair(location: str, tables: tuple[str, ...], as_json: bool) -> None:
@@ -163,7 +145,7 @@ def _fields(
     cls=SectionedCommand,
     epilog="Example:  orderwire lake erase --lake lake --key meter-17 --verify meter-17",
 )
-@_LAKE
+@lake_option()
 @_TABLES
 @click.option(
     "--key",
@@ -185,12 +167,8 @@ def _fields(
     callback=_fields,
     help="The rows with this value, and undecoded JSON records with such a field. Repeatable.",
 )
-@click.option(
-    "--before",
-    "before_ns",
-    metavar="TIME",
-    callback=time_ns,
-    help=f"Instead of a device, remove all rows whose _time is earlier. {TIME_HELP}",
+@time_option(
+    "--before", f"Instead of a device, remove all rows whose _time is earlier. {TIME_HELP}"
 )
 @readings.options
 @click.option(
@@ -246,7 +224,7 @@ def erase(
         )
     spared: dict[str, str] = {}
     with _opened(location, tables) as (lake, names):
-        try:
+        with reported_as(click.UsageError, OptionError):
             if chosen := readings.selected(**of_readings):
                 rows = erase_from_tag_tables(lake, names, chosen, dry_run=dry_run)
                 readings.show_examples(chosen, sum(rows.values()))
@@ -258,8 +236,6 @@ def erase(
             else:
                 before_ms = -(-before_ns // NS_PER_MS)
                 rows, spared = erase_before(lake, names, before_ms, dry_run=dry_run)
-        except OptionError as error:
-            raise click.UsageError(str(error)) from None
         remaining = files_with(lake.root, texts)
     for name, reason in spared.items():
         progress(f"warning: table {name} keeps its rows, because {reason}")
@@ -281,15 +257,12 @@ def erase(
 @contextmanager
 def _opened(location: str, names: Sequence[str]) -> Iterator[tuple[Lake, Sequence[str]]]:
     """Yield a lake and the chosen tables, and turn a failure in the block into a message."""
-    try:
-        lake = Lake(location)
+    with opened_lake(location) as lake:
         if not (known := lake.tables()):
             raise no_tables(lake)
         if unknown := [name for name in names if name not in known]:
             raise click.UsageError(f"no table {unknown[0]!r}; the lake has {', '.join(known)}")
         yield lake, names or known
-    except (OrderwireError, DeltaError, ArrowException, OSError) as error:
-        raise click.ClickException(str(error)) from None
 
 
 def _print(results: Mapping[str, Mapping[str, int]], title: str | None) -> None:

@@ -10,15 +10,15 @@ import click
 from msgspec.structs import replace
 
 from orderwire.audit.pages.causes import causes_page
-from orderwire.base import OrderwireError
-from orderwire.cli.lake.empty import no_tables
-from orderwire.cli.lake.gaps import LAKE, report_json, some_names
+from orderwire.cli.lake.gaps import report_json, some_names
+from orderwire.cli.lake.opening import lake_option, no_tables, opened_lake
 from orderwire.cli.options.paths import OVERWRITE, check_output
 from orderwire.cli.options.spark import JSON, MASTER, session
 from orderwire.cli.options.times import time_text
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.gap_output import gap_table
 from orderwire.cli.shell.help import SectionedCommand
-from orderwire.cli.shell.output import emit, emit_json, escape_controls, progress
+from orderwire.cli.shell.output import aligned, emit, emit_json, escape_controls, progress
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.recorder.incidents.coverage import beyond_account
 from orderwire.records.status.gaps import Gap
@@ -36,7 +36,7 @@ _Item: TypeAlias = dict[str, Any]
 
 
 @click.command("causes", cls=SectionedCommand)
-@LAKE
+@lake_option()
 @click.option("--table", required=True, metavar="NAME", help="The table with the rows to explain.")
 @click.option(
     "--where",
@@ -56,7 +56,6 @@ _Item: TypeAlias = dict[str, Any]
     metavar="SECONDS",
     type=click.FloatRange(0, min_open=True),
     default=10.0,
-    show_default=True,
     help="The length of the window before each selected row. A latched input may be older.",
 )
 @click.option(
@@ -167,11 +166,8 @@ def _lake_with(location: str, table: str) -> Lake:
     """Open a lake and check that it has the table, to find a wrong name before Spark starts."""
     from orderwire.pipeline.queries.names import table_names
 
-    try:
-        lake = Lake(location)
+    with opened_lake(location) as lake:
         names = set(table_names(lake))
-    except (OrderwireError, OSError) as error:
-        raise click.ClickException(str(error)) from None
     if not names:
         raise no_tables(lake)
     if table not in names:
@@ -228,10 +224,7 @@ def _tables(effects: list[_Item], causes: list[_Item]) -> Iterator[str]:
             cells["basis"] = "selected"
         chains[item["effect"]].append([_one_line(str(cells[name])) for name in _COLUMNS])
     for chain in chains.values():
-        lines = [list(_COLUMNS), *chain]
-        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-        for line in lines:
-            yield "  ".join(map(str.ljust, line, widths)).rstrip()
+        yield from aligned([_COLUMNS, *chain])
         yield ""
 
 
@@ -240,7 +233,5 @@ def _write_page(page: Path, result: dict[str, Any]) -> None:
         key: [item | {"row": _preview(item["row"])} for item in result[key]]
         for key in ("effects", "causes")
     }
-    try:
+    with reported_as(click.ClickException, OSError, prefix=f"{page} was not written: "):
         page.write_text(causes_page(result | previews), encoding="utf-8")
-    except OSError as error:
-        raise click.ClickException(f"{page} was not written: {error}") from None

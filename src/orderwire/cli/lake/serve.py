@@ -12,14 +12,16 @@ import click
 
 from orderwire.base import LocalProtocolError, OrderwireError
 from orderwire.base.extras import optional_imports
+from orderwire.cli.lake.opening import lake_option
 from orderwire.cli.options.client_config import CLIENT_CONFIG
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.dialect import DUCKDB_MIB_MIN, only_mysql
-from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.protection import FILE
 from orderwire.cli.options.server import monitor, server_command
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_FAILED, EXIT_GOOD, emit, emit_json, progress
-from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
+from orderwire.cli.shell.running import END_WITH_INPUT, run_until_stopped
 from orderwire.net.addresses import is_loopback, join_address, looked_up, split_address
 from orderwire.net.monitoring.families import MetricSource
 from orderwire.net.waiting import first_of
@@ -42,18 +44,10 @@ _DEFAULTS = Limits()
         "Security": "--table-user --brokers",
     },
 )
-@click.option(
-    "--lake",
-    "location",
-    default="lake",
-    show_default=True,
-    type=StoragePath(file_okay=False),
-    help="Folder or s3:// URL of the lake. It need not exist yet.",
-)
+@lake_option("Folder or s3:// URL of the lake. It need not exist yet.")
 @click.option(
     "--listen",
     default="127.0.0.1:3306",
-    show_default=True,
     metavar="HOST:PORT",
     help="Address of the service. Port 0 picks a free port. Beyond loopback it requires "
     "--tls-cert, --tls-key and --users.",
@@ -81,28 +75,24 @@ _DEFAULTS = Limits()
     "--max-seconds",
     type=click.IntRange(1, 86_400),
     default=int(_DEFAULTS.seconds),
-    show_default=True,
     help="Time limit of a query, including its wait for others.",
 )
 @click.option(
     "--max-rows",
     type=click.IntRange(1, 10**12),
     default=_DEFAULTS.rows,
-    show_default=True,
     help="A result with more rows is an error.",
 )
 @click.option(
     "--max-mib",
     type=click.IntRange(1, 1 << 20),
     default=_DEFAULTS.mib,
-    show_default=True,
     help="A larger result is an error.",
 )
 @click.option(
     "--max-queries",
     type=click.IntRange(1, 64),
     default=_DEFAULTS.queries,
-    show_default=True,
     help="Queries that run at the same time. Others wait.",
 )
 @click.option(
@@ -111,10 +101,10 @@ _DEFAULTS = Limits()
     help="DuckDB's memory for all queries. Default: 1,024.",
 )
 @only_mysql("--dialect")
-@click.option("--json", "as_json", is_flag=True, help="Print the address as JSON once ready.")
+@json_option("Print the address as JSON once ready.")
 @END_WITH_INPUT
 def command(
-    location: str, listen: str, memory_mib: int | None, as_json: bool, tied: bool, **given: Any
+    location: str, listen: str, memory_mib: int | None, as_json: bool, **given: Any
 ) -> None:
     """Serve read-only SQL over MySQL's protocol, for Grafana, Excel or pandas.
 
@@ -143,10 +133,8 @@ def command(
     logging.getLogger("sqlglot").setLevel(logging.CRITICAL)
 
     async def serve(engine: SqlEngine, stop: asyncio.Event) -> None:
-        try:
+        with reported_as(click.ClickException, OrderwireError, prefix="no query can run: "):
             await engine.probe()
-        except OrderwireError as error:
-            raise click.ClickException(f"no query can run: {error}") from None
         server = SqlServer(engine, access, listener)
         http = monitor(MetricSource(server.metrics, lambda: engine.unready), stop)
         if as_json:
@@ -156,8 +144,6 @@ def command(
         await server.serve()
 
     async def work(stop: asyncio.Event) -> int:
-        if tied:
-            end_with_input(asyncio.get_running_loop(), stop)
         engine = SqlEngine(lake, limits, memory_mib)
         failure = asyncio.create_task(engine.failure())
         await first_of(serve(engine, stop), asyncio.wait([failure]), stop.wait())
@@ -199,10 +185,8 @@ def check_options(
     **_: Any,
 ) -> None:
     """Validate the options before the start. Raises click.UsageError."""
-    try:
+    with reported_as(click.UsageError, LocalProtocolError):
         host, _port = split_address(listen)
-    except LocalProtocolError as error:
-        raise click.UsageError(str(error)) from None
     if (tls_cert is None) != (tls_key is None):
         raise click.UsageError("--tls-cert and --tls-key must be given together")
     accounts = _read_users(users)

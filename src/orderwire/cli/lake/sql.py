@@ -12,10 +12,9 @@ from click.core import ParameterSource
 
 from orderwire.base import OrderwireError
 from orderwire.base.text import decode_text
-from orderwire.cli.lake.empty import no_tables
 from orderwire.cli.lake.formats import FORMATS
+from orderwire.cli.lake.opening import lake_option, no_tables
 from orderwire.cli.options.dialect import DUCKDB_MIB_MIN
-from orderwire.cli.options.paths import StoragePath
 from orderwire.cli.options.spark import (
     HEAP_MIB_MIN,
     JSON,
@@ -23,6 +22,7 @@ from orderwire.cli.options.spark import (
     session,
     session_options,
 )
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import escape_controls, progress
 from orderwire.pipeline.errors import OptionError
@@ -35,14 +35,7 @@ from orderwire.server.sql.limits import UNLIMITED
 
 @click.command("sql", cls=SectionedCommand)
 @click.argument("query")
-@click.option(
-    "--lake",
-    "location",
-    default="lake",
-    show_default=True,
-    type=StoragePath(file_okay=False),
-    help="Folder or s3:// URL of the lake.",
-)
+@lake_option()
 @click.option(
     "--format",
     "output_format",
@@ -52,7 +45,6 @@ from orderwire.server.sql.limits import UNLIMITED
 @click.option(
     "--time-zone",
     default="UTC",
-    show_default=True,
     metavar="ZONE",
     help="Zone of the times and days in the query and its result, such as Europe/Berlin.",
 )
@@ -61,7 +53,6 @@ from orderwire.server.sql.limits import UNLIMITED
     "--dialect",
     type=click.Choice(["spark", "mysql"]),
     default="spark",
-    show_default=True,
     help="mysql gives MySQL's answers, and runs on DuckDB, which is faster and needs no Java.",
 )
 @session_options(
@@ -93,10 +84,8 @@ def command(
     _check_dialect(dialect)
     format_lines = FORMATS["json" if as_json else output_format or "table"]
     statement = _statement(query)
-    try:
+    with reported_as(click.UsageError, OptionError, prefix="--time-zone: "):
         time_zone = checked_time_zone(time_zone)
-    except OptionError as error:
-        raise click.UsageError(f"--time-zone: {error}") from None
     try:
         lake = Lake(location)
         if not any(table_names(lake)):

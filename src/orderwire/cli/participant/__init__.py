@@ -17,8 +17,10 @@ import msgspec
 from orderwire.base import NS_PER_MS, NS_PER_S, MessageTooLargeError, OrderwireError
 from orderwire.base.parsing import UNREADABLE
 from orderwire.base.text import is_utf8
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.joining import Joining, joins_group
 from orderwire.cli.shell.decoding import DisplayDecoder
+from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.names import WILDCARDS_HELP, reader_pattern
 from orderwire.cli.shell.output import EXIT_GOOD, emit_json, escape_controls, progress
@@ -44,7 +46,6 @@ INPUT_FORMAT = click.option(
     "--input-format",
     type=click.Choice(["lines", "json"]),
     default="lines",
-    show_default=True,
     help='With json, each line is {"data": TEXT} or {"data_base64": BYTES}, as --json prints.',
 )
 
@@ -292,7 +293,12 @@ def _stop_on_closed_output(stop: asyncio.Event) -> Iterator[None]:
     "--write", "topic", metavar="TOPIC", help="Publish each line of standard input to this topic."
 )
 @INPUT_FORMAT
-@click.option("--wait-readers", default=0, help="Wait for this many readers before publishing.")
+@click.option(
+    "--wait-readers",
+    default=0,
+    show_default=False,
+    help="Wait for this many readers before publishing.",
+)
 @click.option(
     "--message-lifetime-ms",
     type=float,
@@ -304,7 +310,7 @@ def _stop_on_closed_output(stop: asyncio.Event) -> Iterator[None]:
 @click.option(
     "--watch", "watching", is_flag=True, help="Show discovered participants and their topics."
 )
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+@json_option("Print one JSON object per line.")
 def command(
     joining: Joining,
     patterns: tuple[str, ...],
@@ -339,10 +345,8 @@ def command(
     if message_lifetime_ms is not None:
         if topic is None:
             raise click.UsageError("--message-lifetime-ms has no effect without --write")
-        try:
+        with reported_as(click.UsageError, OrderwireError, prefix="--message-lifetime-ms: "):
             joining.order().own_lifetime_ns(message_lifetime_ms)
-        except OrderwireError as error:
-            raise click.UsageError(f"--message-lifetime-ms: {error}") from None
 
     async def work(stop: asyncio.Event) -> int:
         order = joining.order()

@@ -11,23 +11,17 @@ from click.core import ParameterSource
 from orderwire.broker.cluster.health import summary
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.cli.options.broker_security import DEFAULT_SUPER_USER, login_options, read_users
+from orderwire.cli.options.declaring import json_option
 from orderwire.cli.options.dialect import only_mysql
 from orderwire.cli.options.gauges import checked_gauges, gauge_options
 from orderwire.cli.options.protection import FILE, check_listen, credentials, protected
 from orderwire.cli.options.server import is_monitored, monitor, server_command
 from orderwire.cli.shell.help import OWN
 from orderwire.cli.shell.output import EXIT_GOOD, emit, emit_json, progress
-from orderwire.cli.shell.running import END_WITH_INPUT, end_with_input, run_until_stopped
-from orderwire.cli.up.bridges import checked_bridges
-from orderwire.cli.up.ingests import checked_ingests
+from orderwire.cli.shell.running import END_WITH_INPUT, run_until_stopped
+from orderwire.cli.up.service_files import checked_files
 from orderwire.cli.up.sql import checked_sql
-from orderwire.net.addresses import (
-    is_loopback,
-    is_wildcard,
-    join_address,
-    looked_up,
-    split_address,
-)
+from orderwire.net.addresses import is_loopback, is_wildcard, join_address, looked_up, split_address
 from orderwire.net.deployment import ADDRESS_VARIABLE, Deployment
 from orderwire.net.waiting import first_of
 from orderwire.net.zookeeper.access import ZookeeperAccess
@@ -52,7 +46,6 @@ GAUGE_FILE = "gauges.json"
 @click.option(
     "--data",
     default="orderwire-data",
-    show_default=True,
     type=click.Path(path_type=Path, file_okay=False),
     help="Directory for the data and log files of all services.",
 )
@@ -78,7 +71,6 @@ GAUGE_FILE = "gauges.json"
 @click.option(
     "--listen",
     default="127.0.0.1:9092",
-    show_default=True,
     metavar="HOST:PORT",
     help="The deployment's address (TCP and UDP). 0.0.0.0 serves every IPv4 network, and [::] "
     "IPv6 too. Port 0 picks a free port.",
@@ -111,7 +103,6 @@ GAUGE_FILE = "gauges.json"
 @click.option(
     "--web",
     default=CONSOLE_LISTEN,
-    show_default=True,
     metavar="HOST:PORT",
     help="Address of the web console. If the port is taken, a free one is used.",
 )
@@ -156,7 +147,7 @@ GAUGE_FILE = "gauges.json"
 )
 @gauge_options
 @END_WITH_INPUT
-@click.option("--json", "as_json", is_flag=True, help="Print the addresses as JSON once ready.")
+@json_option("Print the addresses as JSON once ready.")
 def command(
     data: Path,
     replicas: int | None,
@@ -171,7 +162,6 @@ def command(
     web: str = CONSOLE_LISTEN,
     no_web: bool = False,
     web_options: tuple[str, ...] = (),
-    tied: bool = False,
     hosts: str | None = None,
     ingest_files: tuple[Path, ...] = (),
     authorize: bool = False,
@@ -196,8 +186,8 @@ def command(
     chosen = None if source is ParameterSource.DEFAULT else listen
     broker_options = (*login_options(users, super_users, authorize=authorize), *broker_options)
     needs_client_config = users is not None or tls_cert is not None
-    bridges = checked_bridges(bridge_files, secured=needs_client_config)
-    ingests = checked_ingests(ingest_files, secured=needs_client_config)
+    bridges = checked_files("bridge", bridge_files, secured=needs_client_config)
+    ingests = checked_files("ingest", ingest_files, secured=needs_client_config)
     lake_disks = LakeDisks(ingest.lake for ingest in ingests)
     sql_service = None
     if sql is not None:
@@ -217,8 +207,6 @@ def command(
         )
 
     async def work(stop: asyncio.Event) -> int:
-        if tied:
-            end_with_input(asyncio.get_running_loop(), stop)
         split_address(web)
         listed: tuple[str, ...] = ()
         own = listen
