@@ -4,21 +4,19 @@ import msgspec
 import pytest
 
 from orderwire.trace import (
-    DISCOVERY_KINDS,
     NO_ORDER,
     DiscoveryRun,
-    DiscoveryTimeline,
     Event,
     EventKind,
     MemorySink,
     RunSettings,
     Tracer,
     events_from_table,
-    signed,
     table_from_events,
-    unsigned,
 )
-from orderwire.trace.discovery_events import LEFT
+from orderwire.trace.discovery_events import LEFT, DiscoveryTimeline
+from orderwire.trace.events import DISCOVERY_KINDS
+from orderwire.trace.schema import signed, unsigned
 
 BIG = 2**64 - 1
 SETTINGS = RunSettings(algorithm=NO_ORDER, members=2, discovery=DiscoveryRun(fail_ns=5))
@@ -29,7 +27,7 @@ def record_events(line: DiscoveryTimeline) -> None:
     line.post(2, "REQUEST_ID", 40)
     line.adopt(3, peer_id=BIG, incarnation=2**63, version=1)
     line.hear(4, "JOIN", 368, hop=2, peer_id=7)
-    line.learn(5, peer_id=7, incarnation=1, version=3, age_ns=4, clock=105)
+    line.learn(5, peer_id=7, incarnation=1, version=3, age_ns=4)
     line.update(6, version=2)
     line.expire(7, peer_id=7, incarnation=1, reason=LEFT, age_ns=1)
     line.leave(8)
@@ -53,7 +51,7 @@ def test_a_timeline_fills_the_columns() -> None:
     adopted, heard, learnt, updated, expired = events[3:8]
     assert (adopted.peer_id, adopted.incarnation, adopted.number) == (BIG, 2**63, 1)
     assert (heard.reason, heard.payload_bytes, heard.number, heard.peer_id) == ("JOIN", 368, 2, 7)
-    assert (learnt.number, learnt.time_ns, learnt.clock_ns, learnt.arrived_ns) == (3, 5, 105, 101)
+    assert (learnt.number, learnt.time_ns, learnt.clock_ns, learnt.arrived_ns) == (3, 5, 5, 1)
     assert (updated.number, updated.peer_id) == (2, None)
     assert (expired.reason, expired.arrived_ns) == ("left", 6)
     assert [event.source for event in events if event.kind is EventKind.GONE] == [1, 0]

@@ -15,24 +15,20 @@ from orderwire.base import LocalProtocolError
 from orderwire.trace import (
     Event,
     EventKind,
-    IpcFileSink,
     MemorySink,
-    ParquetFileSink,
     RunSettings,
     TraceError,
     Tracer,
     TraceVersionError,
-    arrow_schema,
     events_from_table,
-    open_processes,
     open_sink,
-    read_record,
     read_trace,
-    record_bytes,
-    spark_ddl,
     table_from_events,
     write_trace,
 )
+from orderwire.trace.reader import read_record, record_bytes
+from orderwire.trace.schema import arrow_schema, spark_ddl
+from orderwire.trace.sinks import IpcFileSink, ParquetFileSink
 
 SETTINGS = RunSettings(algorithm="jang-delta", members=3, lifetime_ns=250_000_000)
 
@@ -172,8 +168,6 @@ def test_a_folder_of_traces_is_one_trace(tmp_path: Path) -> None:
     write_trace(tmp_path / "deep" / "c.arrow", events_from_table(_trace_of(2)))
     table = read_trace(tmp_path)
     assert table.column("process").to_pylist() == [1] * 12 + [2] * 12 + [3] * 12
-    assert open_processes(table) == []
-    assert open_processes(table.slice(0, 20)) == [("r", 2)]
 
 
 def test_a_killed_writer_leaves_its_whole_batches(tmp_path: Path) -> None:

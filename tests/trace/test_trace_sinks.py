@@ -16,11 +16,11 @@ from orderwire.trace import (
     TraceError,
     Tracer,
     events_from_table,
-    read_record,
-    sort_trace,
 )
 from orderwire.trace.events import EventKind
 from orderwire.trace.publish import RECORD_BYTES_MAX, TopicSink
+from orderwire.trace.reader import read_record
+from orderwire.trace.schema import sort_trace
 
 SETTINGS = RunSettings(algorithm="fifo", members=2)
 

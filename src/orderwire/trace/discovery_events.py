@@ -2,7 +2,7 @@
 
 A `DiscoveryTimeline` is one participant's timeline; it counts positions and fills in the columns.
 Participants are numbered 0, 1, 2 … in the run; a restarted one may continue its old timeline or get
-a new number. Times are global, and `clock` is the local time where that differs.
+a new number. A time is recorded as both global and local time.
 
     settings = RunSettings(algorithm=NO_ORDER, members=64, discovery=DiscoveryRun(fail_ns=6 * S))
     line = DiscoveryTimeline("fdp-17", 3, events.append)
@@ -33,7 +33,7 @@ The audit interprets the events as follows:
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
@@ -93,29 +93,25 @@ class DiscoveryTimeline:
         """
         self._count = position
 
-    def start(self, settings: RunSettings, now: int, *, clock: int | None = None) -> None:
+    def start(self, settings: RunSettings, now: int) -> None:
         """Record `START`, which must be the first event.
 
         Args:
             settings: Run settings for the audit.
             now: Global time.
-            clock: Local time, if it differs from `now`.
         """
         detail = msgspec.json.encode(settings).decode()
-        self._write(EventKind.START, now, clock, detail=detail)
+        self._write(EventKind.START, now, detail=detail)
 
-    def boot(self, now: int, *, clock: int | None = None) -> None:
+    def boot(self, now: int) -> None:
         """Record that the participant started, with no id and no known peers.
 
         Args:
             now: Global time.
-            clock: Local time, if it differs from `now`.
         """
-        self._write(EventKind.BOOT, now, clock)
+        self._write(EventKind.BOOT, now)
 
-    def adopt(
-        self, now: int, *, peer_id: int, incarnation: int, version: int, clock: int | None = None
-    ) -> None:
+    def adopt(self, now: int, *, peer_id: int, incarnation: int, version: int) -> None:
         """Record that the participant acquired an id, replacing any previous one.
 
         Args:
@@ -123,52 +119,37 @@ class DiscoveryTimeline:
             peer_id: The acquired id.
             incarnation: Incarnation of that id.
             version: Announcement version, starting at 1.
-            clock: Local time, if it differs from `now`.
         """
         assert version > 0, version
-        self._write(
-            EventKind.ADOPT, now, clock, peer_id=peer_id, incarnation=incarnation, number=version
-        )
+        self._write(EventKind.ADOPT, now, peer_id=peer_id, incarnation=incarnation, number=version)
 
-    def update(self, now: int, *, version: int, clock: int | None = None) -> None:
+    def update(self, now: int, *, version: int) -> None:
         """Record that the participant's announcement (MAP) changed.
 
         Args:
             now: Global time.
             version: Announcement version, starting at 1.
-            clock: Local time, if it differs from `now`.
         """
-        self._write(EventKind.UPDATE, now, clock, number=version)
+        self._write(EventKind.UPDATE, now, number=version)
 
-    def leave(self, now: int, *, clock: int | None = None) -> None:
+    def leave(self, now: int) -> None:
         """Record that the participant began to leave. Peers may list it until notified.
 
         Args:
             now: Global time.
-            clock: Local time, if it differs from `now`.
         """
-        self._write(EventKind.LEAVE, now, clock)
+        self._write(EventKind.LEAVE, now)
 
-    def gone(self, now: int, *, process: int | None = None, clock: int | None = None) -> None:
+    def gone(self, now: int, *, process: int | None = None) -> None:
         """Record that a process exited or was killed.
 
         Args:
             now: Global time.
             process: Index of that process. Default: this one.
-            clock: Local time, if it differs from `now`.
         """
-        self._write(EventKind.GONE, now, clock, source=self.process if process is None else process)
+        self._write(EventKind.GONE, now, source=self.process if process is None else process)
 
-    def learn(
-        self,
-        now: int,
-        *,
-        peer_id: int,
-        incarnation: int,
-        version: int,
-        age_ns: int,
-        clock: int | None = None,
-    ) -> None:
+    def learn(self, now: int, *, peer_id: int, incarnation: int, version: int, age_ns: int) -> None:
         """Record that a peer was added to the view, or that its incarnation or version changed.
 
         Args:
@@ -177,29 +158,17 @@ class DiscoveryTimeline:
             incarnation: Incarnation of that id.
             version: Announcement version, or 0 if none has been received.
             age_ns: Age of the peer's latest liveness evidence.
-            clock: Local time, if it differs from `now`.
         """
-        own = now if clock is None else clock
         self._write(
             EventKind.LEARN,
             now,
-            clock,
             peer_id=peer_id,
             incarnation=incarnation,
             number=version,
-            arrived_ns=own - age_ns,
+            arrived_ns=now - age_ns,
         )
 
-    def expire(
-        self,
-        now: int,
-        *,
-        peer_id: int,
-        incarnation: int,
-        reason: str,
-        age_ns: int,
-        clock: int | None = None,
-    ) -> None:
+    def expire(self, now: int, *, peer_id: int, incarnation: int, reason: str, age_ns: int) -> None:
         """Record that a peer was removed from the view.
 
         Args:
@@ -208,28 +177,18 @@ class DiscoveryTimeline:
             incarnation: Incarnation of that id.
             reason: `"silent"`, `"left"`, `"replaced"` or `"suspected"`.
             age_ns: Age of the peer's latest liveness evidence.
-            clock: Local time, if it differs from `now`.
         """
-        own = now if clock is None else clock
         self._write(
             EventKind.EXPIRE,
             now,
-            clock,
             peer_id=peer_id,
             incarnation=incarnation,
             reason=reason,
-            arrived_ns=own - age_ns,
+            arrived_ns=now - age_ns,
         )
 
     def post(
-        self,
-        now: int,
-        message: str,
-        size_bytes: int,
-        *,
-        hop: int = 0,
-        peer_id: int | None = None,
-        clock: int | None = None,
+        self, now: int, message: str, size_bytes: int, *, hop: int = 0, peer_id: int | None = None
     ) -> None:
         """Record that a discovery message was sent.
 
@@ -239,12 +198,10 @@ class DiscoveryTimeline:
             size_bytes: Encoded message size.
             hop: Hop count of a broadcast, starting at 1; 0 for unicast.
             peer_id: The receiver's id, if known.
-            clock: Local time, if it differs from `now`.
         """
         self._write(
             EventKind.POST,
             now,
-            clock,
             reason=message,
             number=hop,
             payload_bytes=size_bytes,
@@ -252,14 +209,7 @@ class DiscoveryTimeline:
         )
 
     def hear(
-        self,
-        now: int,
-        message: str,
-        size_bytes: int,
-        *,
-        hop: int = 0,
-        peer_id: int | None = None,
-        clock: int | None = None,
+        self, now: int, message: str, size_bytes: int, *, hop: int = 0, peer_id: int | None = None
     ) -> None:
         """Record that a discovery message was received.
 
@@ -269,42 +219,25 @@ class DiscoveryTimeline:
             size_bytes: Encoded message size.
             hop: Hop count of a broadcast, starting at 1; 0 for unicast.
             peer_id: Id of the peer that sent or forwarded it, if known.
-            clock: Local time, if it differs from `now`.
         """
         self._write(
             EventKind.HEAR,
             now,
-            clock,
             reason=message,
             number=hop,
             payload_bytes=size_bytes,
             peer_id=peer_id,
         )
 
-    def end(self, now: int, *, clock: int | None = None) -> None:
+    def end(self, now: int) -> None:
         """Record `END`, which marks the timeline as complete.
 
         Args:
             now: Global time.
-            clock: Local time, if it differs from `now`.
         """
-        self._write(EventKind.END, now, clock)
+        self._write(EventKind.END, now)
 
-    def _write(
-        self,
-        kind: EventKind,
-        now: int,
-        clock: int | None,
-        *,
-        source: int = -1,
-        number: int = -1,
-        arrived_ns: int = -1,
-        reason: str = "",
-        payload_bytes: int = 0,
-        detail: str = "",
-        peer_id: int | None = None,
-        incarnation: int | None = None,
-    ) -> None:
+    def _write(self, kind: EventKind, now: int, **fields: Any) -> None:
         position = self._count if self._position is None else self._position()
         self._count = position + 1
         self._record(
@@ -314,14 +247,7 @@ class DiscoveryTimeline:
                 position=position,
                 kind=kind,
                 time_ns=now,
-                clock_ns=now if clock is None else clock,
-                source=source,
-                number=number,
-                arrived_ns=arrived_ns,
-                reason=reason,
-                payload_bytes=payload_bytes,
-                detail=detail,
-                peer_id=peer_id,
-                incarnation=incarnation,
+                clock_ns=now,
+                **fields,
             )
         )

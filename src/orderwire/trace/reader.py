@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from orderwire.base.tabular.locations import (
     Location,
@@ -12,7 +11,7 @@ from orderwire.base.tabular.locations import (
     open_input,
 )
 from orderwire.trace.errors import TraceError
-from orderwire.trace.events import Event, EventKind
+from orderwire.trace.events import Event
 from orderwire.trace.schema import (
     check_schema,
     sort_trace,
@@ -76,18 +75,17 @@ def write_trace(path: Location | str, trace: pa.Table | Iterable[Event]) -> None
             sink.write(batch)
 
 
-def record_bytes(batch: pa.RecordBatch, *, compression: str | None = IPC_COMPRESSION) -> bytes:
+def record_bytes(batch: pa.RecordBatch) -> bytes:
     """Encode a batch as the value of one Kafka record.
 
     Args:
         batch: A batch of trace events.
-        compression: `"lz4"`, `"zstd"` or `None`.
 
     Returns:
         An Arrow IPC stream that `read_record` decodes.
     """
     buffer = pa.BufferOutputStream()
-    options = pa.ipc.IpcWriteOptions(compression=compression, use_threads=False)
+    options = pa.ipc.IpcWriteOptions(compression=IPC_COMPRESSION, use_threads=False)
     with pa.ipc.new_stream(buffer, batch.schema, options=options) as writer:
         writer.write_batch(batch)
     value: bytes = buffer.getvalue().to_pybytes()
@@ -119,25 +117,6 @@ def read_record(value: bytes | memoryview, origin: str = "this record") -> pa.Ta
             f"{origin} is not an Arrow IPC stream, so it holds no trace. To record one, create "
             "participants with trace=Trace(run=…, brokers=…), and use the topic orderwire.trace"
         ) from None
-
-
-def open_processes(table: pa.Table) -> list[tuple[str, int]]:
-    """Find the processes whose trace may be incomplete.
-
-    Args:
-        table: The trace.
-
-    Returns:
-        The sorted `(run_id, process)` pairs that have no `END` event.
-    """
-    keys = table.select(["run_id", "process"])
-    ended = keys.filter(pc.equal(table.column("kind"), EventKind.END.value))
-    return sorted(_pairs(keys) - _pairs(ended))
-
-
-def _pairs(keys: pa.Table) -> set[tuple[str, int]]:
-    distinct = keys.group_by(keys.schema.names).aggregate([])
-    return set(zip(*(column.to_pylist() for column in distinct.columns), strict=True))
 
 
 def _read_file(path: Location) -> pa.Table:

@@ -12,6 +12,7 @@ event fills which columns.
 import pyarrow as pa
 
 from orderwire.trace.errors import TraceError, TraceVersionError
+from orderwire.trace.schema import spark_ddl
 
 HISTORY_VERSION = "3"
 """The history schema version that this release writes."""
@@ -120,17 +121,4 @@ def read_history_record(value: pa.Buffer, origin: str) -> pa.Table:
 
 def history_ddl() -> str:
     """Return the same columns as a Spark schema."""
-    names = {
-        pa.string(): "STRING",
-        pa.int32(): "INT",
-        pa.int64(): "BIGINT",
-        pa.bool_(): "BOOLEAN",
-    }
-    columns = []
-    for field in _SCHEMA:
-        if field.name in LISTS:
-            columns.append(f"{field.name} ARRAY<{names[field.type.value_type]}>")
-        else:
-            need = "" if field.nullable else " NOT NULL"
-            columns.append(f"{field.name} {names[field.type]}{need}")
-    return ", ".join(columns)
+    return spark_ddl(_SCHEMA)

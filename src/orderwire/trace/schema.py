@@ -86,17 +86,19 @@ def unsigned(number: int) -> int:
     return number & (_WORD - 1)
 
 
-def spark_ddl() -> str:
-    """Return the trace schema as a Spark DDL string."""
+def spark_ddl(schema: pa.Schema = _SCHEMA) -> str:
+    """Return the schema of a trace, or of a replication history, as a Spark DDL string."""
     names = {
         pa.string(): "STRING",
         pa.int32(): "INT",
         pa.int64(): "BIGINT",
         pa.binary(): "BINARY",
-        pa.list_(pa.int64()): "ARRAY<BIGINT>",
+        pa.bool_(): "BOOLEAN",
     }
+    names |= {pa.list_(kind): f"ARRAY<{name}>" for kind, name in names.items()}
     return ", ".join(
-        f"{name} {names[kind]}{'' if nullable else ' NOT NULL'}" for name, kind, nullable in _FIELDS
+        f"{field.name} {names[field.type]}{'' if field.nullable else ' NOT NULL'}"
+        for field in schema
     )
 
 

@@ -96,14 +96,13 @@ class IpcFileSink(Closing):
 
     Args:
         path: The file to create or overwrite.
-        compression: `"lz4"`, `"zstd"` or `None`.
     """
 
-    def __init__(self, path: Location | str, *, compression: str | None = IPC_COMPRESSION) -> None:
+    def __init__(self, path: Location | str) -> None:
         self.path = locate(path)
         # A native Arrow file: a Python one would take the GIL for each of a hundred buffers.
         self._file = pa.BufferedOutputStream(open_output(self.path), FILE_BUFFER_BYTES)
-        options = pa.ipc.IpcWriteOptions(compression=compression, use_threads=False)
+        options = pa.ipc.IpcWriteOptions(compression=IPC_COMPRESSION, use_threads=False)
         self._writer = pa.ipc.new_file(self._file, arrow_schema(), options=options)
         self._open = True
 

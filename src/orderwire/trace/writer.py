@@ -5,6 +5,8 @@ last. An event costs a few tenths of a microsecond; batches go to the sink when 
 `flush`.
 """
 
+from typing import Any
+
 import msgspec
 
 from orderwire.base import LocalProtocolError
@@ -32,7 +34,6 @@ class Tracer(EventColumns):
         sink: Destination of the batches.
         settings: Run settings for the audit.
         now: Local time.
-        time: Global time, if it differs from `now`.
         batch_events: Number of buffered events that triggers a flush.
 
     Raises:
@@ -47,7 +48,6 @@ class Tracer(EventColumns):
         settings: RunSettings,
         now: int,
         *,
-        time: int | None = None,
         batch_events: int = BATCH_EVENTS,
     ) -> None:
         if not run_id:
@@ -57,7 +57,7 @@ class Tracer(EventColumns):
         self._sink = sink
         self._taken = 0
         self._open = True
-        self._mark(EventKind.START, now, time, detail=msgspec.json.encode(settings).decode())
+        self._mark(EventKind.START, now, detail=msgspec.json.encode(settings).decode())
 
     @property
     def events(self) -> int:
@@ -87,22 +87,16 @@ class Tracer(EventColumns):
             control_bytes: Size of the ordering metadata.
             payload_bytes: Size of the payload.
         """
-        self.append(
-            Event(
-                run_id=self.run_id,
-                process=self.process,
-                position=self.events,
-                kind=EventKind.DISCARD,
-                time_ns=now,
-                clock_ns=now,
-                source=source,
-                number=number,
-                stamp_ns=stamp_ns,
-                arrived_ns=arrived_ns,
-                reason=reason,
-                control_bytes=control_bytes,
-                payload_bytes=payload_bytes,
-            )
+        self._mark(
+            EventKind.DISCARD,
+            now,
+            source=source,
+            number=number,
+            stamp_ns=stamp_ns,
+            arrived_ns=arrived_ns,
+            reason=reason,
+            control_bytes=control_bytes,
+            payload_bytes=payload_bytes,
         )
 
     def lost(self, now: int, source: int, count: int) -> None:
@@ -113,7 +107,7 @@ class Tracer(EventColumns):
             source: The sender's id.
             count: Number of messages.
         """
-        self._mark(EventKind.LOST, now, None, source=source, number=count)
+        self._mark(EventKind.LOST, now, source=source, number=count)
 
     def log_progress(self, now: int, progress: LogProgress) -> None:
         """Record how much of a persistent stream the log has acknowledged.
@@ -123,7 +117,7 @@ class Tracer(EventColumns):
             progress: The stream's counts.
         """
         detail = msgspec.json.encode(progress).decode()
-        self._mark(EventKind.RECEIVE, now, None, source=self.process, reason=REASON, detail=detail)
+        self._mark(EventKind.RECEIVE, now, source=self.process, reason=REASON, detail=detail)
 
     def install(self, now: int, number: int, members: int) -> None:
         """Record a new membership view. A view without this process means that it has stopped.
@@ -133,18 +127,7 @@ class Tracer(EventColumns):
             number: View number.
             members: Bit mask of member ids.
         """
-        self.append(
-            Event(
-                run_id=self.run_id,
-                process=self.process,
-                position=self.events,
-                kind=EventKind.INSTALL,
-                time_ns=now,
-                clock_ns=now,
-                number=number,
-                destinations=mask_bytes(members),
-            )
-        )
+        self._mark(EventKind.INSTALL, now, number=number, destinations=mask_bytes(members))
 
     def record(self, event: Event) -> None:
         """Record an event of any kind.
@@ -178,40 +161,26 @@ class Tracer(EventColumns):
             self._taken += count
             self._sink.write(self.take(first))
 
-    def close(self, now: int, *, time: int | None = None) -> None:
+    def close(self, now: int) -> None:
         """Record `END` and flush. The sink stays open.
 
         Args:
             now: Local time.
-            time: Global time, if it differs from `now`.
         """
         if self._open:
             self._open = False
-            self._mark(EventKind.END, now, time)
+            self._mark(EventKind.END, now)
             self.flush()
 
-    def _mark(
-        self,
-        kind: EventKind,
-        now: int,
-        time: int | None,
-        *,
-        source: int = -1,
-        number: int = -1,
-        reason: str = "",
-        detail: str = "",
-    ) -> None:
+    def _mark(self, kind: EventKind, now: int, **fields: Any) -> None:
         self.append(
             Event(
                 run_id=self.run_id,
                 process=self.process,
                 position=self.events,
                 kind=kind,
-                time_ns=now if time is None else time,
+                time_ns=now,
                 clock_ns=now,
-                source=source,
-                number=number,
-                reason=reason,
-                detail=detail,
+                **fields,
             )
         )
