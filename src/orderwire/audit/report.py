@@ -254,7 +254,6 @@ def conclude(
     checks = []
     for check in (check for check in TITLES if check in checked):
         amount = checked[check]
-        seen = found.get(check, Found(0, []))
         if incomplete:
             reason = INCOMPLETE
         elif check == "C1" and settled.accounting["unfinished"] > 0:
@@ -265,17 +264,7 @@ def conclude(
             reason = NOTHING_TO_CHECK
         else:
             reason = UNSETTLED if uncertain else ""
-        checks.append(
-            CheckReport(
-                id=check,
-                title=TITLES[check],
-                verdict=judge(seen.count, bool(reason)),
-                reason="" if seen.count else reason,
-                promised=check in promises,
-                violations=seen.count,
-                examples=seen.examples,
-            )
-        )
+        checks.append(check_report(check, found.get(check), reason, promised=check in promises))
     return RunReport(
         run_id=run_id,
         verdict=worst([check.verdict for check in checks if check.promised]),
@@ -284,6 +273,20 @@ def conclude(
         incomplete=incomplete,
         accounting=settled.accounting,
         checks=checks,
+    )
+
+
+def check_report(check: str, found: Found | None, reason: str, *, promised: bool) -> CheckReport:
+    """Return the report of one check. `reason` says why it cannot be VALID, or is empty."""
+    found = found or Found(0, [])
+    return CheckReport(
+        id=check,
+        title=TITLES[check],
+        verdict=judge(found.count, bool(reason)),
+        reason="" if found.count else reason,
+        promised=promised,
+        violations=found.count,
+        examples=found.examples,
     )
 
 

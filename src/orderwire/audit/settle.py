@@ -3,7 +3,7 @@
 A *copy* is a per-destination message: a message paired with one of its destinations.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -19,6 +19,7 @@ from orderwire.audit.kernels.columns import (
     START,
     TIME_MAX,
     TIME_MIN,
+    rows_of,
 )
 from orderwire.audit.kernels.copies import DROP_OF, DROPS, TALLIES
 from orderwire.audit.kernels.lifetime import expires
@@ -96,17 +97,20 @@ def settle(
     ends = _ends(parts["edges"], members)
     gone = _gone(parts["edges"])
     ended_incarnations = _ended_incarnations(parts["edges"])
-    started = _processes_with(parts["edges"], START)
+    started = {p for p, kind in rows_of(parts["edges"], "process", "kind") if kind == START}
     expected = appearing(parts) if settings.is_open else range(members)
     incomplete = [p for p in expected if p not in started or not (p in ends or p in gone)]
-    missing, stray = _UnmatchedCopies.read(parts["missing"]), parts["stray"]
+    copies = rows_of(parts["missing"], "source", "number", "process")
+    missing: _Unmatched = dict(
+        zip(copies, rows_of(parts["missing"], *_MISSING_VALUES), strict=True)
+    )
     tallies = _sum(parts["tallies"], members)
     suffice = whole or sound
     spurious = []
-    outcomes = zip(*(stray.column(name).to_pylist() for name in _STRAY_ROW), strict=True)
+    outcomes = rows_of(parts["stray"], *_STRAY_ROW)
     for source, number, process, position, time_ns, kind, reason in outcomes:
         if kind == DISCARD:
-            if reason in DROP_OF and missing.take(source, number, process):
+            if reason in DROP_OF and missing.pop((source, number, process), None):
                 tallies[DROP_OF[reason]][source, process] += 1
                 tallies["missing"][source, process] -= 1
         elif kind == DELIVER:
@@ -125,12 +129,12 @@ def settle(
     restarted_ns = restarts(parts["edges"]) | dict.fromkeys(gone, TIME_MAX)
     # In a group with membership views, T3 checks for missing deliveries instead.
     has_views = bool(pc.any(pc.equal(parts["edges"].column("kind"), INSTALL)).as_py())
-    crashed = missing.forget(
-        lambda process, time_ns: has_views or time_ns < restarted_ns.get(process, TIME_MIN)
-    )
-    lost, undelivered, unfinished, unaccounted = _classify_missing(
-        missing, settings, ends, reported
-    )
+    owed = {
+        copy: values
+        for copy, values in missing.items()
+        if not (has_views or values[2] < restarted_ns.get(copy[2], TIME_MIN))
+    }
+    lost, undelivered, unfinished = _classify_missing(owed, settings, ends, reported)
     tables.append(_rows(run_id, "C1", "missing", [(p, -1, -1, s, n) for s, n, p in lost]))
     tables.append(
         _rows(run_id, "C2", "undelivered", [(p, -1, -1, s, n) for s, n, p in undelivered])
@@ -150,9 +154,9 @@ def settle(
             **{name: sums[name] for name in DROPS},
             "lost": sums["missing"],
             "reported_lost": sums["reported_lost"],
-            "crashed": crashed,
+            "crashed": len(missing) - len(owed),
             "unfinished": unfinished,
-            "unaccounted": unaccounted,
+            "unaccounted": len(lost) + len(undelivered),
         },
         pairs=_pairs(tallies),
         incomplete=incomplete,
@@ -169,47 +173,18 @@ _Copy = tuple[int, int, int]
 """(source, number, destination)."""
 
 
-class _UnmatchedCopies:
-    """Copies without an outcome in their own slice. A later slice may hold the outcome."""
-
-    def __init__(self, copies: dict[_Copy, tuple[int, int, int, int]]) -> None:
-        self._copies = copies
-
-    @classmethod
-    def read(cls, table: pa.Table) -> "_UnmatchedCopies":
-        """Read a table of `copies.MISSING`."""
-        key = [table.column(name).to_pylist() for name in ("source", "number", "process")]
-        value = [table.column(name).to_pylist() for name in _MISSING_VALUES]
-        return cls(dict(zip(zip(*key, strict=True), zip(*value, strict=True), strict=True)))
-
-    def take(self, source: int, number: int, process: int) -> bool:
-        """Remove this copy, and return whether it was present."""
-        return self._copies.pop((source, number, process), None) is not None
-
-    def forget(self, excused: Callable[[int, int], bool]) -> int:
-        """Remove the copies for which `excused(destination, send time)` holds, and count them."""
-        gone = [copy for copy, value in self._copies.items() if excused(copy[2], value[2])]
-        for copy in gone:
-            del self._copies[copy]
-        return len(gone)
-
-    def by_pair(self) -> dict[tuple[int, int], list[tuple[int, int, int, int, int]]]:
-        """Return (number, stamp, deadline, time, received) of each pair's copies, by number."""
-        pairs: dict[tuple[int, int], list[tuple[int, int, int, int, int]]] = {}
-        for (source, number, process), value in sorted(self._copies.items()):
-            pairs.setdefault((source, process), []).append((number, *value))
-        return pairs
+_Unmatched = dict[_Copy, tuple[int, ...]]
+"""`_MISSING_VALUES` of the copies without an outcome in their own slice. A later slice may hold the
+outcome."""
 
 
 def _classify_missing(
-    missing: _UnmatchedCopies,
+    missing: _Unmatched,
     settings: RunSettings,
     ends: Mapping[int, tuple[int, int]],
     reported: I64,
-) -> tuple[list[_Copy], list[_Copy], int, int]:
-    """Return the unreported losses, the undelivered copies, and two counts.
-
-    The counts are `unfinished` and `unaccounted` of `SettledRun.accounting`.
+) -> tuple[list[_Copy], list[_Copy], int]:
+    """Return the unreported losses, the undelivered copies, and the count of unfinished ones.
 
     A copy that arrived in time must be delivered, and any other must be reported lost. The
     transport reports losses in send order, so reports are matched with the earliest copies. A copy
@@ -220,27 +195,27 @@ def _classify_missing(
     lost: list[_Copy] = []
     undelivered: list[_Copy] = []
     unfinished = 0
+    reports_left = reported.tolist()
     in_flight_ns = IN_FLIGHT_SLACKS * settings.timer_slack_ns
-    for (source, process), copies in sorted(missing.by_pair().items()):
+    for copy, (stamp_ns, deadline_ns, time_ns, received_ns) in sorted(missing.items()):
+        source, _, process = copy
         end = ends.get(process)
-        reports_left = int(reported[source, process])
-        for number, stamp_ns, deadline_ns, time_ns, received_ns in copies:
-            if settings.lifetime_ns is None:
-                over = end is not None and time_ns + in_flight_ns < end[0]
-            else:
-                over = end is not None and expires(stamp_ns, settings.lifetime_ns) < end[1]
-            if 0 <= received_ns <= deadline_ns:
-                if over or (end is not None and deadline_ns < end[1]):
-                    undelivered.append((source, number, process))
-                else:
-                    unfinished += 1
-            elif reports_left > 0:
-                reports_left -= 1
-            elif over:
-                lost.append((source, number, process))
+        if settings.lifetime_ns is None:
+            over = end is not None and time_ns + in_flight_ns < end[0]
+        else:
+            over = end is not None and expires(stamp_ns, settings.lifetime_ns) < end[1]
+        if 0 <= received_ns <= deadline_ns:
+            if over or (end is not None and deadline_ns < end[1]):
+                undelivered.append(copy)
             else:
                 unfinished += 1
-    return lost, undelivered, unfinished, len(lost) + len(undelivered)
+        elif reports_left[source][process] > 0:
+            reports_left[source][process] -= 1
+        elif over:
+            lost.append(copy)
+        else:
+            unfinished += 1
+    return lost, undelivered, unfinished
 
 
 def appearing(parts: Mapping[str, pa.Table]) -> list[int]:
@@ -262,7 +237,7 @@ def _join_timelines(timelines: pa.Table) -> tuple[bool, dict[tuple[int, int], in
     ended: set[tuple[int, int]] = set()
     sound = True
     names = ("process", "first", "last", "first_number", "last_number", "ends", "sound")
-    for row in zip(*(timelines.column(name).to_pylist() for name in names), strict=True):
+    for row in rows_of(timelines, *names):
         process, first, last, first_number, last_number, ends, clean = row
         incarnation = process, first >> LIFE_BITS
         begin = incarnation[1] << LIFE_BITS
@@ -279,8 +254,7 @@ def _join_timelines(timelines: pa.Table) -> tuple[bool, dict[tuple[int, int], in
 
 def _ends(edges: pa.Table, members: int) -> dict[int, tuple[int, int]]:
     """Return the (time, clock) of the END of each member's last incarnation, if it has one."""
-    names = ("position", "process", "kind", "time_ns", "clock_ns")
-    rows = sorted(zip(*(edges.column(name).to_pylist() for name in names), strict=True))
+    rows = sorted(rows_of(edges, "position", "process", "kind", "time_ns", "clock_ns"))
     ends: dict[int, tuple[int, int]] = {}
     for position, process, kind, time_ns, clock_ns in rows:
         if kind == END and 0 <= process < members:
@@ -299,11 +273,8 @@ def _ended_incarnations(edges: pa.Table) -> set[tuple[int, int]]:
 
 def _gone(edges: pa.Table) -> set[int]:
     """Return the processes that were reported GONE and have no later START or END."""
-    names = ("time_ns", "process", "kind", "source")
     gone: set[int] = set()
-    for _, process, kind, source in sorted(
-        zip(*(edges.column(name).to_pylist() for name in names), strict=True)
-    ):
+    for _, process, kind, source in sorted(rows_of(edges, "time_ns", "process", "kind", "source")):
         if kind == GONE:
             gone.add(source)
         elif kind in (START, END):
@@ -315,16 +286,9 @@ def restarts(edges: pa.Table) -> dict[int, int]:
     """Return the `time_ns` of the last restart of each process that restarted."""
     again = edges.filter((pc.field("kind") == START) & (pc.field("position") > 0))
     times: dict[int, int] = {}
-    for process, time_ns in zip(
-        again.column("process").to_pylist(), again.column("time_ns").to_pylist(), strict=True
-    ):
+    for process, time_ns in rows_of(again, "process", "time_ns"):
         times[process] = max(time_ns, times.get(process, time_ns))
     return times
-
-
-def _processes_with(edges: pa.Table, wanted: int) -> set[int]:
-    pairs = zip(edges.column("process").to_pylist(), edges.column("kind").to_pylist(), strict=True)
-    return {process for process, kind in pairs if kind == wanted}
 
 
 def _sum(table: pa.Table, members: int) -> dict[str, I64]:

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from orderwire.audit.report import Found, RunReport, judge, tally_found, worst
+from orderwire.audit.report import Found, RunReport, check_report, tally_found, worst
 from orderwire.trace.events import RunSettings
 
 _PROVEN = (
@@ -75,17 +75,8 @@ def truncated_report(
         reason += "; it named the algorithm, so pass --expect to check an order"
     checks = []
     for check in report.checks:
-        seen = found.get(check.id, Found(0, []))
-        checks.append(
-            replace(
-                check,
-                verdict=judge(seen.count, unsure=True),
-                promised=check.promised and (guaranteed or check.id not in ("O1", "O2")),
-                violations=seen.count,
-                examples=seen.examples,
-                reason="" if seen.count else reason,
-            )
-        )
+        promised = check.promised and (guaranteed or check.id not in ("O1", "O2"))
+        checks.append(check_report(check.id, found.get(check.id), reason, promised=promised))
     accounting = dict(report.accounting)
     if accounting:
         accounting["unfinished"] += accounting["unaccounted"]

@@ -108,17 +108,13 @@ def plan_run(surveyed: Survey, settings: RunSettings | None, slice_events: int =
 
 def contradictions(run_id: str, odd: pa.Table) -> pa.Table:
     """Return a violation for each START event with conflicting or unreadable settings."""
-    process = odd.column("process").to_numpy().astype(np.int64)
-    unset = np.full(len(process), -1, np.int64)
     return violation_rows(
         run_id,
         "W1",
         "settings",
-        process=process,
+        process=odd.column("process").to_numpy(),
         position=odd.column("position").to_numpy(),
-        source=unset,
-        number=unset,
-        details=[{"settings": detail[:200]} for detail in odd.column("detail").to_pylist()],
+        details={"settings": [detail[:200] for detail in odd.column("detail").to_pylist()]},
     )
 
 

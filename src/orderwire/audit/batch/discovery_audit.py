@@ -45,15 +45,13 @@ from orderwire.audit.report import (
     DISCOVERY_PROMISES,
     INCOMPLETE,
     NOTHING_TO_CHECK,
-    TITLES,
-    CheckReport,
     DiscoveryReport,
     Durations,
     Found,
     Instant,
     MessageReport,
     RunReport,
-    judge,
+    check_report,
     tally_found,
     worst,
 )
@@ -240,7 +238,6 @@ def conclude_discovery(
         amounts = {"W1": sums["events"], **amounts}
     checks = [] if base is None else list(base.checks)
     for check, amount in amounts.items():
-        seen = found.get(check, Found(0, []))
         reason = "" if amount else NOTHING_TO_CHECK
         if incomplete:
             reason = INCOMPLETE
@@ -251,17 +248,8 @@ def conclude_discovery(
                 "membership was never stable long enough to check convergence; trace a longer run"
                 " or pass --no-discovery"
             )
-        checks.append(
-            CheckReport(
-                id=check,
-                title=TITLES[check],
-                verdict=judge(seen.count, bool(reason)),
-                reason="" if seen.count else reason,
-                promised=check in promises or check == "W1",
-                violations=seen.count,
-                examples=seen.examples,
-            )
-        )
+        promised = check in promises or check == "W1"
+        checks.append(check_report(check, found.get(check), reason, promised=promised))
     return RunReport(
         run_id=domain.run_id,
         verdict=worst([check.verdict for check in checks if check.promised]),

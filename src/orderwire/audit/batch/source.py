@@ -1,8 +1,11 @@
 """The trace sources of an audit: a table in memory, or Parquet files read incrementally."""
 
 import copy
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple, Protocol
+from functools import reduce
+from operator import and_
+from typing import NamedTuple
 
 import msgspec
 import pyarrow as pa
@@ -24,13 +27,21 @@ EVIDENCE = "vector_clock"
 STARTS = ("run_id", "process", "position", "time_ns", "detail")
 """The columns of START events that give a run's settings and the start of each incarnation."""
 
+_TESTED = ("process", "kind", "time_ns")
 
-class TraceSource(Protocol):
+
+class TraceSource(ABC):
     """A trace of one or more runs."""
 
+    @abstractmethod
     def batches(self, columns: Sequence[str], run_id: str | None) -> Iterator[pa.RecordBatch]:
         """Yield these columns of all events, or of one run's, in any order."""
-        ...
+
+    @abstractmethod
+    def _select(
+        self, columns: Sequence[str], run_id: str | None, conditions: list[pc.Expression]
+    ) -> pa.Table:
+        """Return the events that meet all conditions, which test `_TESTED` only."""
 
     def read(
         self,
@@ -40,7 +51,12 @@ class TraceSource(Protocol):
         columns: Sequence[str] = NEEDED,
     ) -> pa.Table:
         """Return one run's events with low ≤ time_ns < high."""
-        ...
+        conditions = []
+        if low != TIME_MIN:
+            conditions.append(pc.field("time_ns") >= low)
+        if high != TIME_MAX:
+            conditions.append(pc.field("time_ns") < high)
+        return self._select(columns, run_id, conditions)
 
     def of_kinds(
         self,
@@ -50,58 +66,41 @@ class TraceSource(Protocol):
         processes: tuple[int, int] | None = None,
     ) -> pa.Table:
         """Return events of these kinds: of one run, of processes low ≤ process < high."""
-        ...
+        # The type is explicit because `kinds` may be empty.
+        conditions = [pc.field("kind").isin(pa.array(kinds, pa.string()))]
+        if processes is not None:
+            low, high = processes
+            conditions += [pc.field("process") >= low, pc.field("process") < high]
+        return self._select(columns, run_id, conditions)
 
     def starts(self) -> pa.Table:
         """Return `STARTS` of every START event."""
-        ...
+        return self.of_kinds([EventKind.START.value], STARTS)
 
 
-class TableSource:
+class TableSource(TraceSource):
     """A trace in memory."""
 
     def __init__(self, table: pa.Table, origin: str = "this table") -> None:
         self._table = table = up_to_date(table, origin)
-        runs = pc.unique(table.column("run_id"))
-        self._runs = dict.fromkeys(runs.to_pylist())
+        self._runs = pc.unique(table.column("run_id")).to_pylist()
 
     def batches(self, columns: Sequence[str], run_id: str | None) -> Iterator[pa.RecordBatch]:
         """Yield the table's own batches."""
-        table = self._table if run_id is None else self._of(run_id)
-        yield from table.select(list(columns)).to_batches()
+        yield from self._of(run_id).select(list(columns)).to_batches()
 
-    def read(
-        self,
-        run_id: str,
-        low: int = TIME_MIN,
-        high: int = TIME_MAX,
-        columns: Sequence[str] = NEEDED,
+    def _select(
+        self, columns: Sequence[str], run_id: str | None, conditions: list[pc.Expression]
     ) -> pa.Table:
-        """Filter the table."""
-        table = self._of(run_id).select(list(columns))
-        if low == TIME_MIN and high == TIME_MAX:
-            return table
-        return table.filter((pc.field("time_ns") >= low) & (pc.field("time_ns") < high))
+        table = self._of(run_id)
+        if conditions:
+            # Select the columns first, because a filter copies every column.
+            table = table.select(list(dict.fromkeys((*columns, *_TESTED))))
+            table = table.filter(reduce(and_, conditions))
+        return table.select(list(columns))
 
-    def of_kinds(
-        self,
-        kinds: Sequence[str],
-        columns: Sequence[str],
-        run_id: str | None = None,
-        processes: tuple[int, int] | None = None,
-    ) -> pa.Table:
-        """Filter the table."""
-        # Select the columns first, because a filter copies every column.
-        table = self._table if run_id is None else self._of(run_id)
-        table = table.select(list(dict.fromkeys((*columns, "process", "kind"))))
-        return table.filter(_wanted(kinds, processes)).select(list(columns))
-
-    def starts(self) -> pa.Table:
-        """Filter the table."""
-        return self.of_kinds([EventKind.START.value], STARTS)
-
-    def _of(self, run_id: str) -> pa.Table:
-        if len(self._runs) == 1 and run_id in self._runs:
+    def _of(self, run_id: str | None) -> pa.Table:
+        if run_id is None or self._runs == [run_id]:
             return self._table
         return self._table.filter(pc.equal(self._table.column("run_id"), run_id))
 
@@ -119,7 +118,7 @@ class RowGroup(NamedTuple):
     events: int
 
 
-class ParquetSource:
+class ParquetSource(TraceSource):
     """A trace in Parquet files; row groups outside the time range are not read.
 
     Pass `versioned=False` for the files of a lake's table. They carry no trace schema version,
@@ -181,46 +180,13 @@ class ParquetSource:
         rows = None if run_id is None else ds.field("run_id") == run_id
         yield from self._data.to_batches(columns=list(columns), filter=rows, use_threads=False)
 
-    def read(
-        self,
-        run_id: str,
-        low: int = TIME_MIN,
-        high: int = TIME_MAX,
-        columns: Sequence[str] = NEEDED,
+    def _select(
+        self, columns: Sequence[str], run_id: str | None, conditions: list[pc.Expression]
     ) -> pa.Table:
-        """Read the row groups that may hold such events."""
-        rows = ds.field("run_id") == run_id
-        if low != TIME_MIN:
-            rows &= ds.field("time_ns") >= low
-        if high != TIME_MAX:
-            rows &= ds.field("time_ns") < high
-        return self._data.to_table(columns=list(columns), filter=rows, use_threads=False)
-
-    def of_kinds(
-        self,
-        kinds: Sequence[str],
-        columns: Sequence[str],
-        run_id: str | None = None,
-        processes: tuple[int, int] | None = None,
-    ) -> pa.Table:
-        """Read the row groups that may hold such events."""
-        rows = _wanted(kinds, processes)
         if run_id is not None:
-            rows &= ds.field("run_id") == run_id
+            conditions = [*conditions, ds.field("run_id") == run_id]
+        rows = reduce(and_, conditions)
         return self._data.to_table(columns=list(columns), filter=rows, use_threads=False)
-
-    def starts(self) -> pa.Table:
-        """Scan the files for START events."""
-        return self.of_kinds([EventKind.START.value], STARTS)
-
-
-def _wanted(kinds: Sequence[str], processes: tuple[int, int] | None) -> pc.Expression:
-    # The type is explicit because `kinds` may be empty.
-    wanted = pc.field("kind").isin(pa.array(kinds, pa.string()))
-    if processes is not None:
-        low, high = processes
-        wanted &= (pc.field("process") >= low) & (pc.field("process") < high)
-    return wanted
 
 
 def open_source(path: Location | str) -> TraceSource:

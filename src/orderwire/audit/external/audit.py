@@ -17,8 +17,15 @@ from orderwire.audit.kernels.order import fifo_order
 from orderwire.audit.kernels.replay import Steps, replay_order, steps_of
 from orderwire.audit.kernels.total_columns import as_group
 from orderwire.audit.kernels.total_order import total_order
-from orderwire.audit.kernels.violations import Witness, merge, violations
-from orderwire.audit.report import EXAMPLES_MAX, TITLES, CheckReport, Found, judge, worst
+from orderwire.audit.kernels.violations import merge, violations
+from orderwire.audit.report import (
+    EXAMPLES_MAX,
+    TITLES,
+    CheckReport,
+    Found,
+    check_report,
+    worst,
+)
 from orderwire.audit.verdict import Verdict
 from orderwire.base.tabular.arrays import I64, Bools, integers
 
@@ -113,8 +120,7 @@ def causal_violations(
     found = CausalCheck(columns, steps, order, len(log.names)).inversions()
     late, first, premature = (steps.rows[each] for each in found)
     late, first = late[judged[late]], first[judged[late]]
-    proof = Witness(columns.source[first], columns.number[first], first)
-    return violations("", "O1", "overtaken", columns, late, witness=proof), premature
+    return violations("", "O1", "overtaken", columns, late, witness=first), premature
 
 
 def report_of(
@@ -127,15 +133,7 @@ def report_of(
 ) -> ExternalReport:
     """Return the report. `stopped` means that T1 reached `PAIRS_MAX`."""
     checks = [
-        CheckReport(
-            id=check,
-            title=TITLES[check],
-            verdict=judge(found.count, check in reasons),
-            promised=True,
-            violations=found.count,
-            examples=found.examples,
-            reason="" if found.count else reasons.get(check, ""),
-        )
+        check_report(check, found, reasons.get(check, ""), promised=True)
         for check, found in sorted(seen.items())
     ]
     limit = f"T1 stopped after {PAIRS_MAX:,} pairs of processes; more may disagree"

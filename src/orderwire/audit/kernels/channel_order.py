@@ -8,8 +8,9 @@ the same PDU at the same position.
 import numpy as np
 import pyarrow as pa
 
+from orderwire.audit.kernels.columns import group_starts
 from orderwire.audit.kernels.total_columns import GroupColumns
-from orderwire.audit.kernels.violations import Witness, no_violations, violations
+from orderwire.audit.kernels.violations import Details, no_violations, violations
 from orderwire.base.tabular.arrays import I64
 
 
@@ -24,9 +25,7 @@ def channel_order(run_id: str, columns: GroupColumns) -> pa.Table:
     if len(rows) == 0:
         return no_violations()
     place = places(columns.incarnation[rows], columns.channel_number[rows])
-    process = columns.process[rows]
-    opens = np.ones(len(rows), np.bool_)
-    opens[1:] = process[1:] != process[:-1]
+    opens = group_starts(columns.process[rows])
     step = int(place.max()) + 1
     base = (np.cumsum(opens) - 1) * step
     highest = np.maximum.accumulate(place + base)
@@ -54,12 +53,8 @@ def places(incarnation: I64, number: I64) -> I64:
     if np.all(unsigned == unsigned[0]) and highest - lowest <= 8 * len(number) + 1024:
         return number - lowest
     order = np.lexsort((number, unsigned))
-    steps = np.zeros(len(order), np.bool_)
-    steps[1:] = (unsigned[order][1:] != unsigned[order][:-1]) | (
-        number[order][1:] != number[order][:-1]
-    )
     places = np.empty(len(order), np.int64)
-    places[order] = np.cumsum(steps)
+    places[order] = np.cumsum(group_starts(unsigned[order], number[order])) - 1
     return places
 
 
@@ -73,14 +68,9 @@ def firsts(place: I64) -> I64:
 def _table(run_id: str, kind: str, columns: GroupColumns, rows: I64, proof: I64) -> pa.Table:
     if len(rows) == 0:
         return no_violations()
-    details: list[dict[str, object]] = [
-        {"incarnation": str(incarnation), "channel_number": number, "at": process}
-        for incarnation, number, process in zip(
-            columns.incarnation[rows].view(np.uint64).tolist(),
-            columns.channel_number[rows].tolist(),
-            columns.process[proof].tolist(),
-            strict=True,
-        )
-    ]
-    witness = Witness(columns.source[proof], columns.number[proof], columns.position[proof])
-    return violations(run_id, "T5", kind, columns, rows, witness=witness, details=details)
+    details: Details = {
+        "incarnation": columns.incarnation[rows].view(np.uint64),
+        "channel_number": columns.channel_number[rows],
+        "at": columns.process[proof],
+    }
+    return violations(run_id, "T5", kind, columns, rows, witness=proof, details=details)

@@ -4,8 +4,9 @@ Rows belong to one run and are sorted by (process, position). Destination masks 
 with one row per send.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -136,6 +137,37 @@ def order_of(process: I64, position: I64) -> I64 | None:
         key = process << 42 | position  # one sort, of keys that are mostly in order
         return np.argsort(key, kind="stable")
     return np.lexsort((position, process))
+
+
+def unique_order(process: I64, position: I64) -> I64:
+    """Return the rows by process and position. Of rows that repeat both, the first is kept."""
+    order = order_of(process, position)
+    if order is None:
+        return np.flatnonzero(group_starts(process, position))
+    return order[group_starts(process[order], position[order])]
+
+
+def group_starts(*keys: npt.NDArray[Any]) -> Bools:
+    """Mark the first row of each stretch of equal keys."""
+    first = np.zeros(len(keys[0]), np.bool_)
+    first[:1] = True
+    for key in keys:
+        first[1:] |= key[1:] != key[:-1]
+    return first
+
+
+def table_of(schema: pa.Schema, *values: object) -> pa.Table:
+    """Return a table of these columns. NumPy arrays are cast to the schema's types."""
+    arrays = [
+        value if isinstance(value, pa.Array) else pa.array(value).cast(field.type)
+        for value, field in zip(values, schema, strict=True)
+    ]
+    return pa.table(arrays, schema=schema)
+
+
+def rows_of(table: pa.Table, *names: str) -> Iterator[tuple[Any, ...]]:
+    """Yield these columns of each row."""
+    return zip(*(table.column(name).to_pylist() for name in names), strict=True)
 
 
 def bits_of(masks: pa.Array, members: int) -> Bools:

@@ -23,10 +23,11 @@ from orderwire.audit.kernels.columns import (
     RECEIVE,
     START,
     Columns,
+    table_of,
 )
 from orderwire.audit.kernels.lifetime import deadlines
 from orderwire.audit.kernels.matching import Matches, first_of
-from orderwire.audit.kernels.violations import Witness, no_violations, violations
+from orderwire.audit.kernels.violations import no_violations, violations
 from orderwire.base.tabular.arrays import I64, Bools
 from orderwire.trace.events import RunSettings
 
@@ -176,34 +177,18 @@ def _misdelivered(run_id: str, columns: Columns, matches: Matches, core: Bools) 
         starts = np.flatnonzero(columns.kind == START)
         crashed = np.searchsorted(starts, proof) < np.searchsorted(starts, rows[again])
         again, proof = again[~crashed], proof[~crashed]
-        tables.append(_with_proof(run_id, "duplicate", columns, rows[again], proof))
+        tables.append(violations(run_id, "C1", "duplicate", columns, rows[again], witness=proof))
     astray = np.flatnonzero(judged & ~matches.intended[send, process])
     tables.append(violations(run_id, "C1", "non-destination", columns, rows[astray]))
     origin = matches.send_rows[send]
     altered = np.flatnonzero(judged & (columns.stamp_ns[rows] != columns.stamp_ns[origin]))
     if len(altered):
-        stamps = columns.stamp_ns[origin[altered]].tolist()
-        tables.append(
-            violations(
-                run_id,
-                "C1",
-                "altered",
-                columns,
-                rows[altered],
-                details=[
-                    {"sent_stamp_ns": sent, "delivered_stamp_ns": got}
-                    for sent, got in zip(
-                        stamps, columns.stamp_ns[rows[altered]].tolist(), strict=True
-                    )
-                ],
-            )
-        )
+        stamps = {
+            "sent_stamp_ns": columns.stamp_ns[origin[altered]],
+            "delivered_stamp_ns": columns.stamp_ns[rows[altered]],
+        }
+        tables.append(violations(run_id, "C1", "altered", columns, rows[altered], details=stamps))
     return tables
-
-
-def _with_proof(run_id: str, kind: str, columns: Columns, rows: I64, proof: I64) -> pa.Table:
-    witness = Witness(columns.source[proof], columns.number[proof], columns.position[proof])
-    return violations(run_id, "C1", kind, columns, rows, witness=witness)
 
 
 def _missing_table(
@@ -220,7 +205,7 @@ def _missing_table(
         found = np.minimum(np.searchsorted(key, wanted), len(key) - 1)
         hit = key[found] == wanted
         received[hit] = columns.clock_ns[at[first[found[hit]]]]
-    return _table(
+    return table_of(
         MISSING,
         columns.source[rows],
         columns.number[rows],
@@ -233,7 +218,7 @@ def _missing_table(
 
 
 def _stray_table(columns: Columns, rows: I64) -> pa.Table:
-    return _table(
+    return table_of(
         STRAY,
         columns.source[rows],
         columns.number[rows],
@@ -242,11 +227,4 @@ def _stray_table(columns: Columns, rows: I64) -> pa.Table:
         columns.time_ns[rows],
         columns.kind[rows],
         columns.reason[rows],
-    )
-
-
-def _table(schema: pa.Schema, *values: object) -> pa.Table:
-    return pa.table(
-        [pa.array(value).cast(field.type) for value, field in zip(values, schema, strict=True)],
-        schema=schema,
     )

@@ -7,7 +7,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.audit.kernels.columns import I8, KINDS, codes_of, order_of
+from orderwire.audit.kernels.columns import I8, KINDS, codes_of, unique_order
 from orderwire.base.tabular.arrays import I64, Bools, integers, whole
 
 U64 = npt.NDArray[np.uint64]
@@ -53,19 +53,13 @@ def discovery_columns_of(table: pa.Table) -> DiscoveryColumns:
     """Read one run's events out of a trace table, in any order of rows, repeated or not."""
     table = table.combine_chunks()
     process, position = integers(table, "process"), integers(table, "position")
-    order = order_of(process, position)
-    if order is None:
-        order = np.arange(len(process))
-    process, position = process[order], position[order]
-    again = np.zeros(len(order), np.bool_)
-    again[1:] = (process[1:] == process[:-1]) & (position[1:] == position[:-1])
-    order = order[~again]
+    order = unique_order(process, position)
     reason = whole(table, "reason").dictionary_encode()
     peer, has_peer = _words(table, "peer_id")
     incarnation, has_incarnation = _words(table, "incarnation")
     return DiscoveryColumns(
-        process=process[~again],
-        position=position[~again],
+        process=process[order],
+        position=position[order],
         kind=codes_of(table, "kind", KINDS)[order],
         time_ns=integers(table, "time_ns")[order],
         clock_ns=integers(table, "clock_ns")[order],

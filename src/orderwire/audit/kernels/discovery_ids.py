@@ -4,9 +4,9 @@ import numpy as np
 import pyarrow as pa
 
 from orderwire.audit.kernels.columns import TIME_MAX, TIME_MIN
+from orderwire.audit.kernels.discovery_columns import U64
 from orderwire.audit.kernels.discovery_facts import Facts, Tenures
-from orderwire.audit.kernels.discovery_views import discovery_violations
-from orderwire.audit.kernels.violations import merge
+from orderwire.audit.kernels.violations import merge, violation_rows
 from orderwire.base.tabular.arrays import I64
 
 
@@ -23,7 +23,7 @@ def judge_ids(facts: Facts) -> pa.Table:
 
 def conflicts(facts: Facts) -> int:
     """Count the tenures that begin while another participant has the same id."""
-    rows, reach, _ = _earlier(facts.tenures)
+    rows, reach = _earlier(facts.tenures)
     return int(np.count_nonzero(reach > facts.tenures.from_ns[rows]))
 
 
@@ -33,14 +33,14 @@ def _without_id(facts: Facts) -> pa.Table:
     instant = facts.stretches.first_in(lives.boot_ns, until)
     rows = np.flatnonzero(instant < TIME_MAX)
     process = lives.process[rows]
-    return discovery_violations(
-        facts,
+    return violation_rows(
+        facts.run_id,
         "D1",
         "no-id",
         process=process,
         position=lives.position[rows],
         time_ns=instant[rows],
-        of=process,
+        source=process,
     )
 
 
@@ -63,76 +63,64 @@ def _not_newer(facts: Facts) -> pa.Table:
     largest[order] = highest - np.concatenate([id_code, id_code])[order] * width - 1
     before = largest[count:]
     rows = np.flatnonzero(before >= number)
-    return _at_tenures(facts, "not-newer", rows, numbers[before[rows]].tolist())
+    return _at_tenures(
+        facts, "not-newer", rows, tenures.from_ns[rows], before=numbers[before[rows]]
+    )
 
 
 def _shared(facts: Facts) -> pa.Table:
     tenures = facts.tenures
-    rows, reach, _ = _earlier(tenures)
+    rows, reach = _earlier(tenures)
     low, high = tenures.from_ns[rows], np.minimum(tenures.to_ns[rows], reach)
     instant = facts.stretches.first_in(low, np.maximum(low, high))
     wrong = np.flatnonzero((instant < TIME_MAX) & (low < high))
     order = np.argsort(rows[wrong], kind="stable")
     wrong = wrong[order]
-    return _at_tenures(facts, "shared", rows[wrong], None, instant[wrong])
+    return _at_tenures(facts, "shared", rows[wrong], instant[wrong])
 
 
-def _earlier(tenures: Tenures) -> tuple[I64, I64, I64]:
+def _earlier(tenures: Tenures) -> tuple[I64, I64]:
     """Sort the tenures by id and start.
 
     Return that order and, for each tenure in it, the latest end among the earlier tenures of its
-    id, and the rank of the id.
+    id.
     """
     _, code = np.unique(tenures.id, return_inverse=True)
     rows = np.lexsort((tenures.position, tenures.process, tenures.from_ns, code))
     reach = np.full(len(rows), TIME_MIN)
     if len(rows) < 2:
-        return rows, reach, code[rows]
+        return rows, reach
     ends, rank = np.unique(tenures.to_ns[rows], return_inverse=True)
     highest = np.maximum.accumulate(code[rows] * len(ends) + rank)
     same = code[rows][1:] == code[rows][:-1]
     reach[1:][same] = ends[highest[:-1][same] % len(ends)]
-    return rows, reach, code[rows]
+    return rows, reach
 
 
 def _regressions(facts: Facts) -> pa.Table:
     process, position, time_ns, version, before = facts.regressions
-    return discovery_violations(
-        facts,
+    return violation_rows(
+        facts.run_id,
         "D4",
         "version",
         process=process,
         position=position,
         time_ns=time_ns,
-        of=process,
-        version=version,
-        details=[{"before": number} for number in before.tolist()],
+        source=process,
+        number=version,
+        details={"before": before},
     )
 
 
-def _at_tenures(
-    facts: Facts,
-    kind: str,
-    rows: I64,
-    before: list[int] | None,
-    time_ns: I64 | None = None,
-) -> pa.Table:
+def _at_tenures(facts: Facts, kind: str, rows: I64, time_ns: I64, **details: U64) -> pa.Table:
     tenures = facts.tenures
-    details: list[dict[str, object]] = [
-        {"peer_id": str(peer), "incarnation": str(incarnation)}
-        for peer, incarnation in zip(
-            tenures.id[rows].tolist(), tenures.incarnation[rows].tolist(), strict=True
-        )
-    ]
-    for detail, incarnation in zip(details, before or (), strict=False):
-        detail["before"] = str(incarnation)
-    return discovery_violations(
-        facts,
+    return violation_rows(
+        facts.run_id,
         "D4",
         kind,
         process=tenures.process[rows],
         position=tenures.position[rows],
-        time_ns=tenures.from_ns[rows] if time_ns is None else time_ns,
-        of=tenures.process[rows],
-        details=details,
+        time_ns=time_ns,
+        source=tenures.process[rows],
+        details={"peer_id": tenures.id[rows], "incarnation": tenures.incarnation[rows], **details},
     )

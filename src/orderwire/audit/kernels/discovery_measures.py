@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from orderwire.audit.kernels.columns import HEAR, POST
+from orderwire.audit.kernels.columns import HEAR, POST, group_starts
 from orderwire.audit.kernels.discovery_columns import DiscoveryColumns
 from orderwire.audit.kernels.discovery_facts import Facts
 from orderwire.audit.kernels.discovery_views import Spans
@@ -169,8 +169,7 @@ def pairs_of(right: Spans, facts: Facts) -> pa.Table:
     """Return when each session first listed each other one correctly, as rows of `PAIRS`."""
     incarnations, lives = facts.incarnations, facts.lives
     listed = incarnations.life[right.what]
-    first = np.ones(len(right.life), np.bool_)
-    first[1:] = (right.life[1:] != right.life[:-1]) | (listed[1:] != listed[:-1])
+    first = group_starts(right.life, listed)
     life, other, learnt = right.life[first], listed[first], right.from_ns[first]
     boot, of_boot = lives.boot_ns[life], lives.boot_ns[other]
     pair = incarnations.pair[right.what[first]]

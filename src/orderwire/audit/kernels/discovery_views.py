@@ -6,16 +6,15 @@ terms. The cost is linear in the events, plus one test per pair of participants.
 half-open, in nanoseconds.
 """
 
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import pyarrow as pa
 
-from orderwire.audit.kernels.columns import EXPIRE, LEARN, TIME_MAX, TIME_MIN
+from orderwire.audit.kernels.columns import EXPIRE, LEARN, TIME_MAX, TIME_MIN, group_starts
 from orderwire.audit.kernels.discovery_columns import U64, DiscoveryColumns
 from orderwire.audit.kernels.discovery_facts import Facts, discovery_of
-from orderwire.audit.kernels.violations import merge, violation_rows
+from orderwire.audit.kernels.violations import Details, merge, violation_rows
 from orderwire.base.tabular.arrays import I64, Bools
 from orderwire.trace.events import RunSettings
 
@@ -87,8 +86,7 @@ def listings_of(columns: DiscoveryColumns, facts: Facts) -> Listings:
     superseded = _superseded(entry, number, learns)
     rows, life, which, entry, number = (each[~idle] for each in (rows, life, which, entry, number))
     learns, after_left, superseded = (each[~idle] for each in (learns, after_left, superseded))
-    follows = np.zeros(len(rows), np.bool_)
-    follows[1:] = entry[1:] == entry[:-1]
+    follows = ~group_starts(entry)
     time_ns, version = columns.time_ns[rows], np.maximum(columns.number[rows], 0)
     to_ns = facts.lives.end_ns[life] if len(rows) else time_ns
     to_ns[:-1] = np.where(follows[1:], np.minimum(time_ns[1:], to_ns[:-1]), to_ns[:-1])
@@ -235,8 +233,7 @@ def _after_left(
     final = ~learns & (columns.reason[rows] == columns.reasons.index(LEFT))
     group = entry * (int(number.max(initial=0)) + 1) + number
     order = np.argsort(group, kind="stable")
-    opens = np.ones(len(rows), np.bool_)
-    opens[1:] = group[order][1:] != group[order][:-1]
+    opens = group_starts(group[order])
     before = np.cumsum(final[order]) - final[order]
     found[order] = before > before[np.flatnonzero(opens)][np.cumsum(opens) - 1]
     return found
@@ -255,9 +252,7 @@ def _superseded(entry: I64, number: I64, learns: Bools) -> Bools:
     """Mark the LEARNs that follow a LEARN of a higher incarnation for the same entry."""
     if not len(entry):
         return np.zeros(0, np.bool_)
-    opens = np.ones(len(entry), np.bool_)
-    opens[1:] = entry[1:] != entry[:-1]
-    base = np.cumsum(opens) * (int(number.max()) + 2)
+    base = np.cumsum(group_starts(entry)) * (int(number.max()) + 2)
     value = base + np.where(learns, number + 1, 0)
     highest = np.maximum.accumulate(value)
     before = np.append(0, highest[:-1])
@@ -289,30 +284,21 @@ def _at(
     which = listings.which[rows]
     newest_versions = np.zeros(len(rows), np.int64)
     newest_versions[which >= 0] = facts.versions.at(which[which >= 0], when[which >= 0])
-    details = [
-        {
-            "peer_id": str(peer),
-            "incarnation": str(incarnation),
-            "newest_version": newest,
-            "age_ns": age,
-        }
-        for peer, incarnation, newest, age in zip(
-            listings.peer[rows].tolist(),
-            listings.incarnation[rows].tolist(),
-            newest_versions.tolist(),
-            listings.evidence_ns[rows].tolist(),
-            strict=True,
-        )
-    ]
-    return discovery_violations(
-        facts,
+    details: Details = {
+        "peer_id": listings.peer[rows],
+        "incarnation": listings.incarnation[rows],
+        "newest_version": newest_versions,
+        "age_ns": listings.evidence_ns[rows],
+    }
+    return violation_rows(
+        facts.run_id,
         check,
         kind,
         process=listings.process[rows],
         position=listings.position[rows],
         time_ns=when,
-        of=_holder(which, facts),
-        version=listings.version[rows],
+        source=_holder(which, facts),
+        number=listings.version[rows],
         details=details,
     )
 
@@ -322,36 +308,6 @@ def _holder(which: I64, facts: Facts) -> I64:
     known = which >= 0
     holder[known] = facts.lives.process[facts.incarnations.life[which[known]]]
     return holder
-
-
-def discovery_violations(
-    facts: Facts,
-    check: str,
-    kind: str,
-    *,
-    process: I64,
-    time_ns: I64,
-    of: I64,
-    position: I64 | None = None,
-    version: I64 | None = None,
-    details: Sequence[Mapping[str, object]] | None = None,
-) -> pa.Table:
-    """Return violations at `process` about the peer `of` and its announcement's `version`.
-
-    Ids and incarnations go into the details as decimal strings, because JSON has no 64-bit
-    integers.
-    """
-    return violation_rows(
-        facts.run_id,
-        check,
-        kind,
-        process=process,
-        position=position,
-        time_ns=time_ns,
-        source=of,
-        number=np.full(len(process), -1, np.int64) if version is None else version,
-        details=details,
-    )
 
 
 def _missing(right: Spans, facts: Facts, lives: I64) -> tuple[pa.Table, int]:
@@ -386,22 +342,18 @@ def _missing(right: Spans, facts: Facts, lives: I64) -> tuple[pa.Table, int]:
     seen = np.flatnonzero(instant < TIME_MAX)
     life, other = gaps.life[seen], gaps.what[seen]
     tenure = facts.tenures.held(other, instant[seen])
-    table = discovery_violations(
-        facts,
+    table = violation_rows(
+        facts.run_id,
         "D1",
         "missing",
         process=every.process[life],
         time_ns=instant[seen],
-        of=every.process[other],
-        details=[
-            {"peer_id": str(peer), "incarnation": str(incarnation), "since_ns": since}
-            for peer, incarnation, since in zip(
-                facts.tenures.id[tenure].tolist(),
-                facts.tenures.incarnation[tenure].tolist(),
-                gaps.from_ns[seen].tolist(),
-                strict=True,
-            )
-        ],
+        source=every.process[other],
+        details={
+            "peer_id": facts.tenures.id[tenure],
+            "incarnation": facts.tenures.incarnation[tenure],
+            "since_ns": gaps.from_ns[seen],
+        },
     )
     return table, pairs
 

@@ -71,7 +71,7 @@ def lifetime(
         late = (arrived >= 0) & (arrived > deadline)
         overdue = ~late & (clock > deadline + settings.timer_slack_ns)
         for kind, which, when in (("late-accepted", late, arrived), ("overdue", overdue, clock)):
-            details = [{"by_ns": by} for by in (when - deadline)[which].tolist()]
+            details = {"by_ns": (when - deadline)[which]}
             rows = delivered[which]
             tables.append(violations(run_id, "C2", kind, columns, rows, details=details))
     tables.append(_rejected(run_id, columns, matches, settings, core, limits))
@@ -118,7 +118,7 @@ def _rejected(
     deadline, arrived = expires(columns.stamp_ns[rows], lifetimes), columns.arrived_ns[rows]
     unlimited = lifetimes == TIME_MAX // 2
     in_time = ~unlimited & (arrived >= 0) & (arrived <= deadline)
-    details = [{"early_ns": by} for by in (deadline - arrived)[in_time].tolist()]
+    details = {"early_ns": (deadline - arrived)[in_time]}
     return pa.concat_tables(
         [
             violations(run_id, "C2", "rejected", columns, rows[unlimited]),
@@ -134,5 +134,5 @@ def _out_of_bounds(run_id: str, columns: Columns, settings: RunSettings, core: B
     longest = TIME_MAX if settings.lifetime_ns is None else settings.lifetime_ns
     bad = (columns.kind == SEND) & core & (own != TIME_MIN) & ((own <= 0) | (own > longest))
     rows = np.flatnonzero(bad)
-    details = [{"lifetime_ns": life} for life in own[rows].tolist()]
+    details = {"lifetime_ns": own[rows]}
     return violations(run_id, "C2", "out-of-bounds", columns, rows, details=details)

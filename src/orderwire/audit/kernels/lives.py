@@ -16,6 +16,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.audit.kernels.columns import rows_of
 from orderwire.base.tabular.arrays import I64, Bools, integers
 from orderwire.trace.events import EventKind
 
@@ -63,10 +64,7 @@ NO_LIVES = Lives({})
 def lives_of(starts: pa.Table, run_id: str) -> Lives:
     """Read the incarnations of a run's processes from START events, which may be duplicated."""
     first = (pc.field("run_id") == run_id) & (pc.field("position") == 0)
-    mine = starts.filter(first)
-    return lives_from(
-        zip(mine.column("process").to_pylist(), mine.column("time_ns").to_pylist(), strict=True)
-    )
+    return lives_from(rows_of(starts.filter(first), "process", "time_ns"))
 
 
 def lives_from(starts: Iterable[tuple[int, int]]) -> Lives:

@@ -9,7 +9,15 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from orderwire.audit.kernels.columns import DELIVER, DISCARD, RECEIVE, SEND, Columns, bits_of
+from orderwire.audit.kernels.columns import (
+    DELIVER,
+    DISCARD,
+    RECEIVE,
+    SEND,
+    Columns,
+    bits_of,
+    group_starts,
+)
 from orderwire.base.tabular.arrays import I64, Bools
 
 _SPARSE = 64
@@ -46,10 +54,9 @@ def match(columns: Columns, members: int) -> Matches:
     if np.any((source[1:] == source[:-1]) & (number[1:] < number[:-1])):
         order = np.lexsort((number, source))
         sends, source, number = sends[order], source[order], number[order]
-    again = np.zeros(len(sends), np.bool_)
-    again[1:] = (source[1:] == source[:-1]) & (number[1:] == number[:-1])
-    if again.any():
-        sends, source, number = sends[~again], source[~again], number[~again]
+    first = group_starts(source, number)
+    if not first.all():
+        sends, source, number = sends[first], source[first], number[first]
     intended = bits_of(columns.destinations.take(pa.array(sends)), members)
     kind = columns.kind
     rows = np.flatnonzero(

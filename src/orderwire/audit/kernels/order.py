@@ -14,10 +14,10 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from orderwire.audit.kernels.columns import DISCARD, OVERTAKEN, Columns
+from orderwire.audit.kernels.columns import DISCARD, OVERTAKEN, Columns, group_starts
 from orderwire.audit.kernels.matching import Matches
 from orderwire.audit.kernels.replay import Steps, replay_order, steps_of
-from orderwire.audit.kernels.violations import Witness, no_violations, violations
+from orderwire.audit.kernels.violations import no_violations, violations
 from orderwire.base.tabular.arrays import I64, Bools
 
 Knowledge = npt.NDArray[np.int64] | npt.NDArray[np.int32]
@@ -73,10 +73,9 @@ def causal_order(
     late = np.searchsorted(delivered, overtaken)
     late = np.union1d(late, _overtaken_to_oneself(columns, rows, send, carried))
     late = late[core[rows[late]]]
+    witness = _witnesses(columns, rows, send, carried, late)
     return (
-        _table(
-            run_id, "O1", "overtaken", columns, _with_witness(columns, rows, send, carried, late)
-        ),
+        violations(run_id, "O1", "overtaken", columns, rows[late], witness=witness),
         fifo_order(run_id, columns, rows, core, matches.members),
         _not_overtaken(run_id, columns, matches, (rows, send), carried, core),
     )
@@ -122,8 +121,7 @@ def _overtaken_to_oneself(columns: Columns, rows: I64, send: I64, carried: Knowl
     own = np.flatnonzero(columns.source[rows] == process)
     if len(own) == 0:
         return own
-    opens = np.ones(len(rows), np.bool_)
-    opens[1:] = process[1:] != process[:-1]
+    opens = group_starts(process)
     group = np.cumsum(opens) - 1
     step = int(carried.max()) + 1
     highest = np.maximum.accumulate(carried[send, process].astype(np.int64) + group * step)
@@ -131,10 +129,8 @@ def _overtaken_to_oneself(columns: Columns, rows: I64, send: I64, carried: Knowl
     return own[before > columns.number[rows[own]]]
 
 
-def _with_witness(
-    columns: Columns, rows: I64, send: I64, carried: Knowledge, late: I64
-) -> tuple[I64, I64]:
-    """Return the overtaken deliveries and, for each, the first that proves it, as rows."""
+def _witnesses(columns: Columns, rows: I64, send: I64, carried: Knowledge, late: I64) -> I64:
+    """Return, for each overtaken delivery, the row of the first delivery that proves it."""
     process = columns.process[rows]
     source, number = columns.source[rows[late]], columns.number[rows[late]]
     witness = np.empty(len(late), np.int64)
@@ -144,7 +140,7 @@ def _with_witness(
         stop = int(np.searchsorted(process, pair[0], side="right"))
         highest = np.maximum.accumulate(carried[send[start:stop], pair[1]])
         witness[which] = start + np.searchsorted(highest, number[which], side="right")
-    return rows[late], rows[witness]
+    return rows[witness]
 
 
 def _groups(pairs: I64) -> Iterator[tuple[tuple[int, int], I64]]:
@@ -169,8 +165,7 @@ def fifo_order(run_id: str, columns: Columns, rows: I64, core: Bools, members: i
     order = np.argsort(key.astype(np.uint16) if members <= 256 else key, kind="stable")
     key, rows = key[order], rows[order]
     number = columns.number[rows]
-    opens = np.ones(len(key), np.bool_)
-    opens[1:] = key[1:] != key[:-1]
+    opens = group_starts(key)
     if np.all(opens[1:] | (number[1:] > number[:-1])):
         return no_violations()
     group = np.cumsum(opens) - 1
@@ -180,14 +175,4 @@ def fifo_order(run_id: str, columns: Columns, rows: I64, core: Bools, members: i
     before[1:] = np.where(opens[1:], -1, highest[:-1] - group[1:] * step)
     late = np.flatnonzero((before > number) & core[rows])
     witness = np.searchsorted(highest, (number + group * step)[late], side="right")
-    return _table(run_id, "O2", "overtaken", columns, (rows[late], rows[witness]))
-
-
-def _table(
-    run_id: str, check: str, kind: str, columns: Columns, found: tuple[I64, I64]
-) -> pa.Table:
-    rows, witness = found
-    if len(rows) == 0:
-        return no_violations()
-    proof = Witness(columns.source[witness], columns.number[witness], columns.position[witness])
-    return violations(run_id, check, kind, columns, rows, witness=proof)
+    return violations(run_id, "O2", "overtaken", columns, rows[late], witness=rows[witness])

@@ -6,7 +6,6 @@ checked exactly from the events in [low − W, high), starting with empty vector
 of ε widens both ends by ε.
 """
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
@@ -26,6 +25,7 @@ from orderwire.audit.kernels.columns import (
     TIME_MIN,
     Columns,
     columns_of,
+    table_of,
 )
 from orderwire.audit.kernels.copies import TALLIES, audit_copies
 from orderwire.audit.kernels.lifetime import lifetime
@@ -160,18 +160,6 @@ PARTS = ("violations", "tallies", "missing", "stray", "timelines", "edges", "cou
 TALLY = pa.schema(
     [("source", pa.int32()), ("process", pa.int32()), *((name, pa.int64()) for name in TALLIES)]
 )
-STRETCHES = pa.schema(
-    [
-        ("low", pa.int64()),
-        ("process", pa.int64()),
-        ("first", pa.int64()),
-        ("last", pa.int64()),
-        ("first_number", pa.int64()),
-        ("last_number", pa.int64()),
-        ("ends", pa.bool_()),
-        ("sound", pa.bool_()),
-    ]
-)
 EDGES = pa.schema(
     [
         ("process", pa.int64()),
@@ -238,7 +226,7 @@ def audit_columns(columns: Columns, piece: Slice, settings: RunSettings) -> Slic
         tallies=tally_table(copies.tallies),
         missing=copies.missing,
         stray=copies.stray,
-        timelines=_stretch_table(own, piece, members),
+        timelines=stretches(own, piece.low, members),
         edges=_edge_table(own),
         counts=pa.table([[len(own)], [delivered], [delivered + discarded]], schema=COUNTS),
     )
@@ -254,40 +242,9 @@ def tally_table(tallies: dict[str, I64]) -> pa.Table:
     for counts in tallies.values():
         any_copy |= counts != 0
     source, process = np.nonzero(any_copy)
-    values: Sequence[I64] = [source, process, *(tallies[name][source, process] for name in TALLIES)]
-    return pa.table(
-        [pa.array(value).cast(field.type) for value, field in zip(values, TALLY, strict=True)],
-        schema=TALLY,
-    )
-
-
-def _stretch_table(columns: Columns, piece: Slice, members: int) -> pa.Table:
-    part = stretches(columns, members)
-    return pa.table(
-        [
-            np.full(len(part.process), piece.low),
-            part.process,
-            part.first,
-            part.last,
-            part.first_number,
-            part.last_number,
-            part.ends,
-            part.sound,
-        ],
-        schema=STRETCHES,
-    )
+    return table_of(TALLY, source, process, *(tallies[name][source, process] for name in TALLIES))
 
 
 def _edge_table(columns: Columns) -> pa.Table:
     rows = np.flatnonzero(np.isin(columns.kind, (START, END, GONE, INSTALL)))
-    return pa.table(
-        [
-            columns.process[rows],
-            columns.position[rows],
-            columns.kind[rows],
-            columns.time_ns[rows],
-            columns.clock_ns[rows],
-            columns.source[rows],
-        ],
-        schema=EDGES,
-    )
+    return table_of(EDGES, *(getattr(columns, name)[rows] for name in EDGES.names))

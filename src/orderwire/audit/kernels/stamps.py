@@ -8,7 +8,7 @@ so, all clocks are correct, by induction over the causal order.
 import numpy as np
 import pyarrow as pa
 
-from orderwire.audit.kernels.columns import Columns
+from orderwire.audit.kernels.columns import Columns, rows_of
 from orderwire.audit.kernels.matching import Matches
 from orderwire.audit.kernels.replay import steps_of
 from orderwire.audit.kernels.violations import no_violations, violations
@@ -18,31 +18,13 @@ from orderwire.base.tabular.arrays import I64, Bools
 def recorded_clocks(table: pa.Table, columns: Columns, matches: Matches) -> tuple[I64, Bools]:
     """Return the recorded clock of each send of `matches`, and which sends have a whole one."""
     sends = matches.send_rows
-    wanted = pa.table(
-        {
-            "process": columns.process[sends],
-            "position": columns.position[sends],
-            "at": np.arange(len(sends)),
-        }
-    )
     clocks = table.select(["process", "position", "vector_clock"])
     clocks = clocks.filter(pa.compute.is_valid(clocks.column("vector_clock"))).combine_chunks()
-    place = {
-        key: at
-        for at, key in enumerate(
-            zip(
-                wanted.column("process").to_pylist(),
-                wanted.column("position").to_pylist(),
-                strict=True,
-            )
-        )
-    }
+    wanted = zip(columns.process[sends].tolist(), columns.position[sends].tolist(), strict=True)
+    place = {key: at for at, key in enumerate(wanted)}
     recorded = np.zeros((len(sends), matches.members), np.int64)
     whole = np.zeros(len(sends), np.bool_)
-    keys = zip(
-        clocks.column("process").to_pylist(), clocks.column("position").to_pylist(), strict=True
-    )
-    at = np.array([place.get(key, -1) for key in keys], np.int64)
+    at = np.array([place.get(key, -1) for key in rows_of(clocks, "process", "position")], np.int64)
     lists = clocks.column("vector_clock")
     sizes = pa.compute.list_value_length(lists).to_numpy()
     good = np.flatnonzero((at >= 0) & (sizes == matches.members))

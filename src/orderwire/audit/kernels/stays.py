@@ -193,9 +193,9 @@ def _departed(stays: Sequence[Stay], present: Sequence[int]) -> list[int]:
     return sorted(excluded | past | never)
 
 
-def wrong_views(views: Views) -> list[tuple[str, int, int, dict[str, int]]]:
+def wrong_views(views: Views) -> list[tuple[str, int, int, dict[str, list[int]]]]:
     """Return (kind, row, witness row, detail) for each inconsistency among the views."""
-    found: list[tuple[str, int, int, dict[str, int]]] = []
+    found: list[tuple[str, int, int, dict[str, list[int]]]] = []
     first: dict[int, tuple[int, int]] = {}
     for stay in views.stays:
         for row, number, mask in zip(stay.rows, stay.numbers, stay.masks, strict=True):
@@ -221,6 +221,6 @@ def wrong_views(views: Views) -> list[tuple[str, int, int, dict[str, int]]]:
                 start, end = other.place(was), other.place(number)
                 if start is not None and end is not None and end - start > 1:
                     skipped = other.numbers[end - 1]
-                    found.append(("skipped", row, other.rows[end - 1], {"view": skipped}))
+                    found.append(("skipped", row, other.rows[end - 1], {"view": [skipped]}))
                     break
     return found

@@ -18,7 +18,8 @@ from orderwire.audit.kernels.columns import (
     SEND,
     Columns,
     codes_of,
-    order_of,
+    group_starts,
+    unique_order,
 )
 from orderwire.audit.kernels.matching import first_of
 from orderwire.base.tabular.arrays import I64, Bools, integers, whole
@@ -77,7 +78,11 @@ class GroupColumns:
     @cached_property
     def sends(self) -> tuple[I64, I64]:
         """The first send of each message, as rows and message indices."""
-        return self._firsts(SEND)
+        rows, message = self._of(SEND)
+        first = np.full(self.names.count, -1, np.int64)
+        first[message[::-1]] = np.arange(len(rows))[::-1]
+        kept = np.sort(first[first >= 0])
+        return rows[kept], message[kept]
 
     @cached_property
     def deliveries(self) -> tuple[I64, I64]:
@@ -85,13 +90,6 @@ class GroupColumns:
         rows, message = self._of(DELIVER)
         first = first_of(message, self.process[rows], self.members)
         return rows[first], message[first]
-
-    def _firsts(self, kind: int) -> tuple[I64, I64]:
-        rows, message = self._of(kind)
-        first = np.full(self.names.count, -1, np.int64)
-        first[message[::-1]] = np.arange(len(rows))[::-1]
-        kept = np.sort(first[first >= 0])
-        return rows[kept], message[kept]
 
     def _of(self, kind: int) -> tuple[I64, I64]:
         mine = self.kind[self.names.rows] == kind
@@ -123,10 +121,7 @@ def name_messages(rows: I64, source: I64, number: I64) -> Names:
         base = np.cumsum(sizes) - sizes
         return Names(int(sizes.sum()), rows, base[which] + number - lowest[which])
     order = np.lexsort((number, source))
-    opens = np.ones(len(rows), np.bool_)
-    opens[1:] = np.any(
-        [source[order][1:] != source[order][:-1], number[order][1:] != number[order][:-1]], axis=0
-    )
+    opens = group_starts(source[order], number[order])
     message = np.empty(len(rows), np.int64)
     message[order] = np.cumsum(opens) - 1
     return Names(int(np.count_nonzero(opens)), rows, message)
@@ -143,14 +138,7 @@ def group_columns_of(table: pa.Table, members: int) -> GroupColumns:
         )
     ).combine_chunks()
     process, position = integers(table, "process"), integers(table, "position")
-    order = order_of(process, position)
-    if order is None:
-        order = np.arange(len(process))
-    again = np.zeros(len(order), np.bool_)
-    again[1:] = (process[order][1:] == process[order][:-1]) & (
-        position[order][1:] == position[order][:-1]
-    )
-    kept = order[~again]
+    kept = unique_order(process, position)
     placed = whole(table, "channel_number")
     kind = codes_of(table, "kind", KINDS)[kept]
     known = placed.is_valid().to_numpy(zero_copy_only=False)[kept]

@@ -132,16 +132,14 @@ def _disagreements(
         return no_violations()
     other, late, early, late_there, early_there, times = np.concatenate(found, axis=1)
     position = columns.position[rows]
-    details = processes[other], position[late_there], position[early_there], times
-    names = ("other", "position_there", "witness_position_there", "late")
+    details = {
+        "other": processes[other],
+        "position_there": position[late_there],
+        "witness_position_there": position[early_there],
+        "late": times,
+    }
     return violations(
-        run_id,
-        "T1",
-        "order",
-        columns,
-        rows[late],
-        witness=Witness(columns.source[rows[early]], columns.number[rows[early]], position[early]),
-        details=[dict(zip(names, each, strict=True)) for each in np.stack(details, 1).tolist()],
+        run_id, "T1", "order", columns, rows[late], witness=rows[early], details=details
     )
 
 
@@ -185,10 +183,10 @@ def _cycles(run_id: str, columns: GroupColumns, rows: I64, message: I64, knots: 
 
     sizes = np.bincount(knots[messages])
     lowest = np.sort(messages[np.unique(knots[messages], return_index=True)[1]])
-    found = [(start, _cycle(after, start)) for start in lowest.tolist()]
+    found = [_cycle(after, start) for start in lowest.tolist()]
     unset = np.full(len(found), -1, np.int64)
-    firsts = np.array([name(start) for start, _ in found], np.int64).reshape(-1, 2)
-    nexts = np.array([name(steps[1][0]) for _, steps in found], np.int64).reshape(-1, 2)
+    firsts = np.array([name(start) for start in lowest.tolist()], np.int64).reshape(-1, 2)
+    nexts = np.array([name(steps[1][0]) for steps in found], np.int64).reshape(-1, 2)
     return violation_rows(
         run_id,
         "T2",
@@ -197,14 +195,11 @@ def _cycles(run_id: str, columns: GroupColumns, rows: I64, message: I64, knots: 
         source=firsts[:, 0],
         number=firsts[:, 1],
         witness=Witness(nexts[:, 0], nexts[:, 1], unset),
-        details=[
-            {
-                "messages": int(sizes[knots[start]]),
-                "steps": len(steps),
-                "cycle": [[*name(at), process] for at, process in steps[:STEPS_MAX]],
-            }
-            for start, steps in found
-        ],
+        details={
+            "messages": sizes[knots[lowest]],
+            "steps": [len(steps) for steps in found],
+            "cycle": [[[*name(at), by] for at, by in steps[:STEPS_MAX]] for steps in found],
+        },
     )
 
 

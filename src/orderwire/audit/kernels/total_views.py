@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 import numpy as np
 import pyarrow as pa
 
-from orderwire.audit.kernels.columns import bits_of
+from orderwire.audit.kernels.columns import bits_of, group_starts
 from orderwire.audit.kernels.stays import NO_VIEW, Views, wrong_views
 from orderwire.audit.kernels.total_columns import GroupColumns
 from orderwire.audit.kernels.violations import Witness, no_violations, violation_rows, violations
@@ -100,8 +100,7 @@ def _owed(
     mask_rows: I64,
 ) -> Iterator[tuple[str, I64, I64, I64]]:
     """Yield a sorted block's missing deliveries, as kind, messages, processes and witness rows."""
-    opens = np.ones(len(message), np.bool_)
-    opens[1:] = message[1:] != message[:-1]
+    opens = group_starts(message)
     names, at = message[opens], np.cumsum(opens) - 1
     known = mask_rows[names] >= 0
     pending = np.zeros((len(names), columns.members), np.bool_)
@@ -139,17 +138,9 @@ def _owed_table(
     proof = np.array(list(owed.values()), np.int64)
     source, number = columns.source[proof], columns.number[proof]
     mark = views.mark_of(proof, columns)
-    details: list[dict[str, object]] = []
-    for process, view, passage in zip(
-        columns.process[proof].tolist(),
-        views.numbers[views.view[mark]].tolist(),
-        views.passage[mark].tolist(),
-        strict=True,
-    ):
-        detail: dict[str, object] = {"at": process, "view": view}
-        if kind == "messages":
-            detail["next"] = views.passages[passage][1]
-        details.append(detail)
+    details = {"at": columns.process[proof], "view": views.numbers[views.view[mark]]}
+    if kind == "messages":
+        details["next"] = np.array(views.passages)[views.passage[mark], 1]
     return violation_rows(
         run_id,
         check,
@@ -184,7 +175,7 @@ def _undelivered(run_id: str, columns: GroupColumns, views: Views) -> pa.Table:
         return no_violations()
     owes = _bits(columns, sent) & (views.settled[view] == final[:, None])
     which, process = np.nonzero(owes)
-    details = [{"view": number} for number in views.numbers[view[which]].tolist()]
+    details = {"view": views.numbers[view[which]]}
     return violation_rows(
         run_id,
         "T3",
@@ -209,7 +200,6 @@ def view_agreement(run_id: str, columns: GroupColumns, views: Views) -> pa.Table
         return no_violations()
     tables = []
     for kind, row, proof, detail in wrong_views(views):
-        at = int(columns.process[proof])
         tables.append(
             violation_rows(
                 run_id,
@@ -218,12 +208,11 @@ def view_agreement(run_id: str, columns: GroupColumns, views: Views) -> pa.Table
                 process=columns.process[row : row + 1],
                 position=columns.position[row : row + 1],
                 time_ns=columns.time_ns[row : row + 1],
-                source=np.array([-1]),
                 number=columns.number[row : row + 1],
                 witness=Witness(
                     np.array([-1]), np.array([-1]), columns.position[proof : proof + 1]
                 ),
-                details=[{"at": at, **detail}],
+                details={"at": columns.process[proof : proof + 1], **detail},
             )
         )
     rows, message = columns.deliveries
@@ -236,18 +225,12 @@ def view_agreement(run_id: str, columns: GroupColumns, views: Views) -> pa.Table
     first[message[::-1]] = np.arange(len(rows))[::-1]
     other = np.flatnonzero(view != view[first[message]])
     proofs = first[message[other]]
-    details: list[dict[str, object]] = [
-        {"view": here, "at": at, "view_there": there}
-        for here, at, there in zip(
-            views.numbers[view[other]].tolist(),
-            columns.process[rows[proofs]].tolist(),
-            views.numbers[view[proofs]].tolist(),
-            strict=True,
-        )
-    ]
-    witness = Witness(
-        columns.source[rows[proofs]], columns.number[rows[proofs]], columns.position[rows[proofs]]
-    )
+    witness = rows[proofs]
+    details = {
+        "view": views.numbers[view[other]],
+        "at": columns.process[witness],
+        "view_there": views.numbers[view[proofs]],
+    }
     tables.append(
         violations(run_id, "T4", "view", columns, rows[other], witness=witness, details=details)
     )

@@ -2,17 +2,28 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, TypeAlias
 
 import msgspec
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 
+from orderwire.audit.kernels.columns import Columns, table_of
+from orderwire.audit.kernels.total_columns import GroupColumns
 from orderwire.base.tabular.arrays import I64
 from orderwire.trace.violation_schema import VIOLATIONS
 
 SORT = ("run_id", "check", "process", "position", "source", "number", "kind")
 """The sort order that makes results independent of the engine and the slicing."""
+
+
+Details: TypeAlias = Mapping[str, npt.NDArray[Any] | Sequence[object]]
+"""The fields of `detail`, with a value for each violation.
+
+Unsigned arrays, such as ids and incarnations, become decimal strings, because JSON has no 64-bit
+integers.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,46 +35,20 @@ class Witness:
     position: I64
 
 
-class EventPlaces(Protocol):
-    """Columns that identify events and their messages."""
-
-    @property
-    def process(self) -> I64:
-        """The process that recorded the event."""
-        ...
-
-    @property
-    def position(self) -> I64:
-        """The event's position in that process's timeline."""
-        ...
-
-    @property
-    def time_ns(self) -> I64:
-        """The time of the event."""
-        ...
-
-    @property
-    def source(self) -> I64:
-        """The sender of the message."""
-        ...
-
-    @property
-    def number(self) -> I64:
-        """The message's sequence number at its sender."""
-        ...
-
-
 def violations(
     run_id: str,
     check: str,
     kind: str,
-    columns: EventPlaces,
+    columns: Columns | GroupColumns,
     rows: I64,
     *,
-    witness: Witness | None = None,
-    details: Sequence[Mapping[str, object]] | None = None,
+    witness: I64 | None = None,
+    details: Details | None = None,
 ) -> pa.Table:
-    """Return a violation for each of these rows of the trace."""
+    """Return a violation for each of these rows of the trace. `witness` has rows too."""
+    proof = None
+    if witness is not None:
+        proof = Witness(columns.source[witness], columns.number[witness], columns.position[witness])
     return violation_rows(
         run_id,
         check,
@@ -73,7 +58,7 @@ def violations(
         time_ns=columns.time_ns[rows],
         source=columns.source[rows],
         number=columns.number[rows],
-        witness=witness,
+        witness=proof,
         details=details,
     )
 
@@ -84,14 +69,17 @@ def violation_rows(
     kind: str,
     *,
     process: I64,
-    source: I64,
-    number: I64,
+    source: I64 | None = None,
+    number: I64 | None = None,
     position: I64 | None = None,
     time_ns: I64 | None = None,
     witness: Witness | None = None,
-    details: Sequence[Mapping[str, object]] | None = None,
+    details: Details | None = None,
 ) -> pa.Table:
-    """Return violations that need not correspond to an event, such as a missing delivery."""
+    """Return violations that need not correspond to an event, such as a missing delivery.
+
+    In discovery, `source` is the peer concerned, and `number` the version of its announcement.
+    """
     count = len(process)
     nothing = np.full(count, -1, np.int64)
     values = {
@@ -101,23 +89,26 @@ def violation_rows(
         "process": process,
         "position": nothing if position is None else position,
         "time_ns": nothing if time_ns is None else time_ns,
-        "source": source,
-        "number": number,
+        "source": nothing if source is None else source,
+        "number": nothing if number is None else number,
         "witness_source": nothing if witness is None else witness.source,
         "witness_number": nothing if witness is None else witness.number,
         "witness_position": nothing if witness is None else witness.position,
-        "detail": pa.array(
-            [""] * count
-            if details is None
-            else [msgspec.json.encode(detail).decode() for detail in details],
-            pa.string(),
-        ),
+        "detail": pa.array(_as_json(details) if details else [""] * count, pa.string()),
     }
-    columns = [
-        value if isinstance(value, pa.Array) else pa.array(value).cast(field.type)
-        for value, field in zip(values.values(), VIOLATIONS, strict=True)
+    return table_of(VIOLATIONS, *values.values())
+
+
+def _as_json(details: Details) -> list[str]:
+    columns = []
+    for values in details.values():
+        if isinstance(values, np.ndarray):
+            values = (values.astype(str) if values.dtype == np.uint64 else values).tolist()
+        columns.append(values)
+    return [
+        msgspec.json.encode(dict(zip(details, row, strict=True))).decode()
+        for row in zip(*columns, strict=True)
     ]
-    return pa.table(columns, schema=VIOLATIONS)
 
 
 def no_violations() -> pa.Table:

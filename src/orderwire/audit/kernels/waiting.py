@@ -66,12 +66,8 @@ def waiting(
         ("avoidable", measured.avoidable > slack_ns),
         ("premature", measured.avoidable < 0),
     ):
-        details = [
-            {"forced_ns": forced, f"{kind}_ns": abs(beyond)}
-            for forced, beyond in zip(
-                measured.forced[which].tolist(), measured.avoidable[which].tolist(), strict=True
-            )
-        ]
+        beyond = np.abs(measured.avoidable[which])
+        details = {"forced_ns": measured.forced[which], f"{kind}_ns": beyond}
         rows = measured.rows[which]
         tables.append(violations(run_id, "O3", kind, columns, rows, details=details))
     return pa.concat_tables(tables), measured

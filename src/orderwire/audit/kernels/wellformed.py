@@ -6,19 +6,24 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from orderwire.audit.kernels.columns import END, SEND, START, TIME_MIN, Columns
+from orderwire.audit.kernels.columns import (
+    END,
+    SEND,
+    START,
+    TIME_MIN,
+    Columns,
+    group_starts,
+    table_of,
+)
 from orderwire.audit.kernels.lives import LIFE_BITS, life_in, opens_life
 from orderwire.audit.kernels.matching import Matches
-from orderwire.audit.kernels.violations import Witness, no_violations, violations
+from orderwire.audit.kernels.violations import no_violations, violations
 from orderwire.base.tabular.arrays import I64, Bools
 
 
 def drop_repeats(run_id: str, columns: Columns) -> tuple[Columns, pa.Table]:
     """Drop the duplicate rows of at-least-once delivery, and report those that conflict."""
-    same = np.zeros(len(columns), np.bool_)
-    same[1:] = (columns.process[1:] == columns.process[:-1]) & (
-        columns.position[1:] == columns.position[:-1]
-    )
+    same = ~group_starts(columns.process, columns.position)
     if not same.any():
         return columns, no_violations()
     again = np.flatnonzero(same)
@@ -46,7 +51,7 @@ def before_first_start(run_id: str, columns: Columns) -> pa.Table:
             first = position[early].min()
             if first in position[~early] or first - 1 not in position or np.ptp(position[early]):
                 found.add(start + early.argmax())
-    details = [{"expected_position": 0}] * len(found)
+    details = {"expected_position": [0] * len(found)}
     return violations(run_id, "W1", "hole", columns, np.array([*found], np.int64), details=details)
 
 
@@ -76,18 +81,11 @@ def timelines(
     if count == 0:
         return no_violations()
     process, position, kind = columns.process, columns.position, columns.kind
-    opens = np.ones(count, np.bool_)
-    opens[1:] = process[1:] != process[:-1]
+    opens = group_starts(process)
     tables = []
 
     def report(name: str, rows: I64, **evidence: I64) -> None:
-        details = None
-        if evidence:
-            listed = {key: value.tolist() for key, value in evidence.items()}
-            details = [
-                {key: values[at] for key, values in listed.items()} for at in range(len(rows))
-            ]
-        tables.append(violations(run_id, "W1", name, columns, rows, details=details))
+        tables.append(violations(run_id, "W1", name, columns, rows, details=evidence))
 
     heads = heads or {}
     begun = [heads.get(p, Head()) for p in process[opens].tolist()]
@@ -114,8 +112,7 @@ def timelines(
     report("stranger", np.flatnonzero(new & ((process < 0) | (process >= members))))
     sends = np.flatnonzero(kind == SEND)
     if len(sends):
-        first = np.ones(len(sends), np.bool_)
-        first[1:] = process[sends][1:] != process[sends][:-1]
+        first = group_starts(process[sends])
         number = columns.number[sends]
         following = np.zeros(len(sends), np.int64)
         following[1:] = number[:-1] + 1
@@ -143,44 +140,36 @@ def early_effects(
     wrong = np.flatnonzero(ahead > epsilon_ns)
     if len(wrong) == 0:
         return no_violations()
-    witness = sends[wrong]
+    details = {"before_send_ns": ahead[wrong]}
     return violations(
-        run_id,
-        "W1",
-        "early",
-        columns,
-        rows[wrong],
-        witness=Witness(
-            columns.source[witness], columns.number[witness], columns.position[witness]
-        ),
-        details=[{"before_send_ns": by} for by in ahead[wrong].tolist()],
+        run_id, "W1", "early", columns, rows[wrong], witness=sends[wrong], details=details
     )
 
 
-@dataclass(frozen=True, slots=True)
-class Stretch:
-    """The part of each incarnation's timeline in one slice, for checking that slices join up."""
+STRETCHES = pa.schema(
+    [
+        ("low", pa.int64()),
+        ("process", pa.int64()),
+        ("first", pa.int64()),
+        ("last", pa.int64()),
+        ("first_number", pa.int64()),
+        ("last_number", pa.int64()),
+        ("ends", pa.bool_()),
+        ("sound", pa.bool_()),
+    ]
+)
+"""The part of each incarnation's timeline in the slice from `low`, to check that slices join up.
 
-    process: I64
-    first: I64
-    """Smallest position."""
-    last: I64
-    first_number: I64
-    """Number of the first send, −1 without one."""
-    last_number: I64
-    ends: Bools
-    """The last event is END."""
-    sound: Bools
-    """Within the slice nothing is wrong with this process's timeline."""
+`first` and `last` are positions, and the numbers are those of its sends, or −1 without one. `ends`
+means that its last event is END, and `sound` that nothing is wrong with it within the slice.
+"""
 
 
-def stretches(columns: Columns, members: int) -> Stretch:
-    """Summarise each incarnation's events. `columns` must exclude the slice's margins."""
+def stretches(columns: Columns, low: int, members: int) -> pa.Table:
+    """Return a slice's `STRETCHES`. `columns` must exclude the slice's margins."""
     process, position, kind = columns.process, columns.position, columns.kind
     count = len(columns)
-    life = life_in(position)
-    opens = np.ones(count, np.bool_)
-    opens[1:] = (process[1:] != process[:-1]) | (life[1:] != life[:-1])
+    opens = group_starts(process, life_in(position))
     first = np.flatnonzero(opens)
     last = np.append(first[1:], count)[: len(first)] - 1
     bad = np.zeros(count, np.bool_)
@@ -207,7 +196,9 @@ def stretches(columns: Columns, members: int) -> Stretch:
         first_number[of[::-1]] = number[::-1]
     sound = np.ones(len(first), np.bool_)
     sound[group[bad]] = False
-    return Stretch(
+    return table_of(
+        STRETCHES,
+        np.full(len(first), low),
         process[first],
         position[first],
         position[last],

@@ -6,11 +6,10 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from orderwire.audit.kernels.columns import DELIVER, SEND, Columns
+from orderwire.audit.kernels.columns import DELIVER, SEND, Columns, group_starts
 from orderwire.audit.kernels.total_columns import GroupColumns, name_messages
 from orderwire.audit.kernels.total_order import behind, knots_of
 from orderwire.audit.split.slicing import Narrow, SliceView
-from orderwire.audit.split.tasks import opens
 from orderwire.base.tabular.arrays import I64, Bools, integers
 
 
@@ -35,7 +34,7 @@ def pasts_of(view: SliceView, columns: Columns) -> Pasts | None:
     sends = columns.rows(SEND)
     deliveries = columns.rows(DELIVER)
     send_of_delivery = _sends_of(columns, sends, deliveries)
-    with_predecessor = np.flatnonzero(~opens(columns.process))
+    with_predecessor = np.flatnonzero(~group_starts(columns.process))
     owned_sends = sends[view.owned[sends]]
     after_later = np.flatnonzero(view.after_later)
 
@@ -101,7 +100,7 @@ def owned_knots(view: SliceView, columns: GroupColumns) -> I64 | Narrow:
     # Sort by knot and then by cell, so that a knot's first row determines its owner.
     rows = np.flatnonzero(knot >= 0)
     rows = rows[np.lexsort((view.cell[rows], knot[rows]))]
-    starts_knot = opens(knot[rows])
+    starts_knot = group_starts(knot[rows])
     knot_is_owned = view.owned[rows[starts_knot]]
     row_is_owned = knot_is_owned[np.cumsum(starts_knot) - 1]
     return np.sort(rows[row_is_owned])

@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 from orderwire.audit.external import audit
 from orderwire.audit.external.audit import Example, ExternalReport, Integrity
 from orderwire.audit.external.log import plain_ids, similar_note, split_names
-from orderwire.audit.kernels.columns import DELIVER, OTHER, SEND
+from orderwire.audit.kernels.columns import DELIVER, OTHER, SEND, group_starts
 from orderwire.audit.kernels.matching import first_of
 from orderwire.audit.kernels.replay import replay_order, steps_of
 from orderwire.audit.kernels.total_columns import as_group
@@ -43,7 +43,6 @@ from orderwire.audit.split.tasks import (
     UnsplittableError,
     hashed,
     joined,
-    opens,
     parcels,
 )
 from orderwire.base.tabular.arrays import I64, integers, whole
@@ -426,7 +425,7 @@ def _join_repeated(_: int, tables: Tables) -> tuple[Tables, tuple[int, Counter[i
         return {}, (premature, Counter())
     sort_keys = [(name, "ascending") for name in ("_process", "_other", "_position")]
     rows = tables["pairs"].sort_by(sort_keys)
-    starts_pair = opens(integers(rows, "_process"), integers(rows, "_other"))
+    starts_pair = group_starts(integers(rows, "_process"), integers(rows, "_other"))
     rows = rows.filter(starts_pair)
     pairs_by_process = Counter(rows["_process"].to_pylist())
     return {"pairs": rows}, (premature, pairs_by_process)

@@ -28,13 +28,12 @@ from orderwire.audit.external.log import (
 )
 from orderwire.audit.external.reader import REQUIRED, EventFile, FilePart, read_piece
 from orderwire.audit.external.times import time_readings
-from orderwire.audit.kernels.columns import DELIVER, OTHER
+from orderwire.audit.kernels.columns import DELIVER, OTHER, group_starts
 from orderwire.audit.split.tasks import (
     Parcel,
     Spread,
     Tables,
     UnsplittableError,
-    opens,
     parcels,
 )
 from orderwire.base.tabular.arrays import I64, integers, whole
@@ -444,7 +443,7 @@ def _marked(rows: pa.Table, name: str, condition: npt.NDArray[np.bool_]) -> list
     process = integers(rows, "process")
     same_process = process[1:] == process[:-1]
     matching: I64 = np.flatnonzero(same_process & condition) + 1
-    first_per_process = matching[opens(process[matching])]
+    first_per_process = matching[group_starts(process[matching])]
     locations = rows.select(["process", "file", "line"]).take(first_per_process)
     return [{**row, "mark": name} for row in locations.to_pylist()]
 

@@ -18,8 +18,8 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from orderwire.audit.kernels.columns import DELIVER, SEND, order_of
-from orderwire.audit.split.tasks import Parcel, Spread, SummaryT, Tables, opens
+from orderwire.audit.kernels.columns import DELIVER, SEND, group_starts, order_of
+from orderwire.audit.split.tasks import Parcel, Spread, SummaryT, Tables
 from orderwire.base.tabular.arrays import I64, Bools, integers
 
 STEPS = "steps"
@@ -149,7 +149,7 @@ def _clock_offsets(sample: pa.Table, members: int) -> I64:
 
     # Keep the fastest step of each pair, weighted by the pair's number of samples.
     order = np.lexsort((delay, anchor, process))
-    pair_starts = np.flatnonzero(opens(process[order], anchor[order]))
+    pair_starts = np.flatnonzero(group_starts(process[order], anchor[order]))
     pair_sizes = np.diff(pair_starts, append=len(order))
     weight = np.sqrt(pair_sizes)
     fastest = order[pair_starts]

@@ -63,10 +63,3 @@ def parcels(name: str, rows: pa.Table, task: I64, at_least: int = 0) -> Iterator
     receivers = np.flatnonzero((sizes > 0) | always_sent)
     for number in receivers.tolist():
         yield number, name, rows.slice(starts[number], sizes[number])
-
-
-def opens(*keys: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
-    """Mark the first row of each stretch of equal keys."""
-    first = np.ones(len(keys[0]), np.bool_)
-    first[1:] = np.any([key[1:] != key[:-1] for key in keys], axis=0)
-    return first

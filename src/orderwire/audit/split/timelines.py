@@ -25,6 +25,7 @@ from orderwire.audit.kernels.columns import (
     START,
     Columns,
     columns_of,
+    group_starts,
     order_of,
 )
 from orderwire.audit.kernels.lives import NO_LIVES, Lives, lined_up
@@ -34,7 +35,6 @@ from orderwire.audit.split.tasks import (
     Tables,
     UnsplittableError,
     hashed,
-    opens,
     parcels,
 )
 from orderwire.base.tabular.arrays import I64, Bools, integers
@@ -81,7 +81,7 @@ class Timelines:
         if len(conflicts):
             raise UnsplittableError("two different events have the same position")
         if len(columns) < len(with_repeats):
-            events = events.filter(opens(with_repeats.process, with_repeats.position))
+            events = events.filter(group_starts(with_repeats.process, with_repeats.position))
 
         delivered = len(columns.rows(DELIVER))
         discarded = len(columns.rows(DISCARD))
@@ -113,7 +113,7 @@ class Timelines:
 
     def _starts_block(self, columns: Columns, rows: I64) -> Bools:
         block = columns.position[rows] >> self.block_bits
-        return opens(columns.process[rows], block)
+        return group_starts(columns.process[rows], block)
 
     def _first_per_block(self, columns: Columns, rows: I64) -> I64:
         """Return the first of these rows in each block."""

@@ -28,7 +28,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.audit.batch.audit import AuditOptions, contradictions
-from orderwire.audit.batch.source import settings_of
+from orderwire.audit.batch.source import STARTS, settings_of
 from orderwire.audit.kernels.columns import (
     DISCARD,
     END,
@@ -37,6 +37,7 @@ from orderwire.audit.kernels.columns import (
     TIME_MIN,
     Columns,
     columns_of,
+    rows_of,
 )
 from orderwire.audit.kernels.copies import DROP_OF, MISSING, STRAY, TALLIES
 from orderwire.audit.kernels.lives import (
@@ -62,6 +63,7 @@ from orderwire.audit.report import (
     conclude,
     example_rows,
     promised,
+    tally_found,
 )
 from orderwire.audit.settle import SettledRun, restarts, settle
 from orderwire.audit.streaming.discovery import DiscoveryViewsState, LiveDiscovery
@@ -87,15 +89,7 @@ STEP_WINDOWS = 2
 _NAMES = (*NEEDED, "incarnation", "channel_number")
 _HELD = pa.schema([arrow_schema().field(name) for name in _NAMES])
 _NOTHING = arrow_schema().empty_table()
-_STARTS = pa.schema(
-    [
-        ("run_id", pa.string()),
-        ("process", pa.int32()),
-        ("position", pa.int64()),
-        ("time_ns", pa.int64()),
-        ("detail", pa.string()),
-    ]
-)
+_STARTS = pa.schema([arrow_schema().field(name) for name in STARTS])
 _Copy = tuple[int, int, int]
 """(source, number, destination)."""
 _ACCUMULATED = {
@@ -337,12 +331,10 @@ class LiveRun:
     def _order_report(self, settings: RunSettings | None, found: dict[str, Found]) -> RunReport:
         settled = self._settle(settings or RunSettings(algorithm="", members=1))
         if not self.finished:
-            own = settled.violations
-            for check in pc.unique(own.column("check")).to_pylist():
-                rows = own.filter(pc.equal(own.column("check"), check))
+            for check, more in tally_found(settled.violations).items():
                 seen = found.get(check, Found(0, []))
-                shown = [*seen.examples, *example_rows(rows.slice(0, EXAMPLES_MAX))]
-                found[check] = Found(seen.count + rows.num_rows, shown[:EXAMPLES_MAX])
+                shown = [*seen.examples, *more.examples]
+                found[check] = Found(seen.count + more.count, shown[:EXAMPLES_MAX])
         return conclude(
             self.run_id,
             settings,
@@ -405,10 +397,7 @@ class LiveRun:
         state = self.state
         candidates = starts.cast(_STARTS)
         first = candidates.filter(pc.field("position") == 0)
-        pairs = zip(
-            *(first.column(name).to_pylist() for name in ("process", "time_ns")), strict=True
-        )
-        state.begun = sorted({*state.begun, *pairs})
+        state.begun = sorted({*state.begun, *rows_of(first, "process", "time_ns")})
         if state.settings is not None:
             known = msgspec.json.encode(state.settings).decode()
             first = pa.table([[self.run_id], [-1], [-1], [TIME_MIN], [known]], schema=_STARTS)

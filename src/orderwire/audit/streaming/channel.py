@@ -10,6 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.audit.kernels.channel_order import channel_order, firsts, places
+from orderwire.audit.kernels.columns import group_starts, rows_of
 from orderwire.audit.kernels.total_columns import GroupColumns
 from orderwire.audit.streaming.parts import KEPT, ClosingRange
 from orderwire.base.tabular.arrays import I64, Bools
@@ -34,8 +35,8 @@ class ChannelState(msgspec.Struct, kw_only=True):
 class LiveChannel:
     """Compares the receipts of one run's members with the channel's order."""
 
-    def __init__(self) -> None:
-        self.state = ChannelState()
+    def __init__(self, state: ChannelState) -> None:
+        self.state = state
         self.kept = KEPT.empty_table()
 
     def close(self, new: pa.Table, closing: ClosingRange) -> pa.Table:
@@ -71,10 +72,7 @@ class LiveChannel:
     def _unreported(self, found: pa.Table, closing: ClosingRange) -> pa.Table:
         reported = set(self.state.told)
         rows = []
-        names = ("kind", "time_ns", "detail")
-        for row, (kind, time_ns, detail) in enumerate(
-            zip(*(found.column(name).to_pylist() for name in names), strict=True)
-        ):
+        for row, (kind, time_ns, detail) in enumerate(rows_of(found, "kind", "time_ns", "detail")):
             if kind != "other-pdu":
                 new = time_ns >= closing.low
             else:
@@ -92,8 +90,7 @@ class LiveChannel:
     ) -> None:
         process = columns.process[rows]
         order = np.lexsort((np.arange(len(rows)), -place, process))
-        opens = np.ones(len(rows), np.bool_)
-        opens[1:] = process[order][1:] != process[order][:-1]
+        opens = group_starts(process[order])
         kept = np.zeros(len(rows), np.bool_)
         kept[order[opens]] = True  # each member's first receipt of its highest position
         first = firsts(place) == np.arange(len(rows))

@@ -26,6 +26,8 @@ from orderwire.audit.kernels.columns import (
     TIME_MAX,
     TIME_MIN,
     columns_of,
+    group_starts,
+    rows_of,
 )
 from orderwire.audit.kernels.discovery_columns import DISCOVERY_NEEDED, discovery_columns_of
 from orderwire.audit.kernels.discovery_cuts import TOLD_KINDS, cuts_of
@@ -222,17 +224,13 @@ class LiveDiscovery:
         first = self._held.filter(
             pc.and_(pc.equal(kind, EventKind.START.value), pc.equal(position, 0))
         )
-        pairs = zip(
-            *(first.column(name).to_pylist() for name in ("process", "time_ns")), strict=True
-        )
-        self.state.begun = sorted({*self.state.begun, *pairs})
+        self.state.begun = sorted({*self.state.begun, *rows_of(first, "process", "time_ns")})
 
     def _following(self, process: I64, position: I64, *, last: bool) -> tuple[Bools, Bools]:
         """Mark the rows that continue their timelines, and those already processed."""
         order = np.lexsort((position, process))
         process, position = process[order], position[order]
-        opens = np.ones(len(order), np.bool_)
-        opens[1:] = process[1:] != process[:-1]
+        opens = group_starts(process)
         heads = self.state.heads
         expected = np.array([heads.get(p, Head()).position for p in process.tolist()], np.int64)
         passed = position < expected

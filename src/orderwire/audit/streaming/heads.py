@@ -3,10 +3,9 @@
 import numpy as np
 import pyarrow as pa
 
-from orderwire.audit.kernels.columns import END, SEND, TIME_MIN, Columns
+from orderwire.audit.kernels.columns import END, SEND, TIME_MIN, Columns, group_starts
 from orderwire.audit.kernels.lives import LIFE_BITS, life_in
-from orderwire.audit.kernels.slices import STRETCHES
-from orderwire.audit.kernels.wellformed import Head
+from orderwire.audit.kernels.wellformed import STRETCHES, Head
 
 
 def move_heads(heads: dict[int, Head], past: dict[str, Head], new: Columns) -> None:
@@ -15,9 +14,7 @@ def move_heads(heads: dict[int, Head], past: dict[str, Head], new: Columns) -> N
     The heads of earlier incarnations move to `past`, which is keyed by "process,incarnation".
     """
     life = life_in(new.position)
-    opens = np.ones(len(new), np.bool_)
-    opens[1:] = (new.process[1:] != new.process[:-1]) | (life[1:] != life[:-1])
-    start = np.flatnonzero(opens).tolist()
+    start = np.flatnonzero(group_starts(new.process, life)).tolist()
     for at, stop in zip(start, [*start[1:], len(new)], strict=False):
         process, begin = int(new.process[at]), int(life[at]) << LIFE_BITS
         head = heads.get(process, Head())

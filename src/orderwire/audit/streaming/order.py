@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.audit.kernels.columns import rows_of
 from orderwire.audit.kernels.total_columns import GroupColumns
 from orderwire.audit.kernels.total_order import behind, knots_of, total_order
 from orderwire.audit.kernels.violations import no_violations
@@ -34,8 +35,8 @@ class OrderState(msgspec.Struct, kw_only=True):
 class LiveOrder:
     """Compares the delivery logs of one run's members up to the horizon."""
 
-    def __init__(self) -> None:
-        self.state = OrderState()
+    def __init__(self, state: OrderState) -> None:
+        self.state = state
         self.kept = KEPT.empty_table()
 
     def close(self, new: pa.Table, closing: ClosingRange) -> pa.Table:
@@ -54,10 +55,7 @@ class LiveOrder:
     def _new_pairs(self, found: pa.Table) -> pa.Table:
         reported = set(self.state.disagreeing)
         rows = []
-        details = found.column("detail").to_pylist()
-        for row, (process, detail) in enumerate(
-            zip(found.column("process").to_pylist(), details, strict=True)
-        ):
+        for row, (process, detail) in enumerate(rows_of(found, "process", "detail")):
             pair = process, msgspec.json.decode(detail)["other"]
             if pair not in reported:
                 reported.add(pair)
@@ -79,8 +77,7 @@ class LiveOrder:
             label[name] = knot
         reported = set(self.state.knotted)
         rows = []
-        names = zip(*(found.column(name).to_pylist() for name in ("source", "number")), strict=True)
-        for row, name in enumerate(names):
+        for row, name in enumerate(rows_of(found, "source", "number")):
             members = inside[label[name]]
             if not members & reported:
                 rows.append(row)

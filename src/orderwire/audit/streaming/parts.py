@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from orderwire.audit.kernels.columns import TIME_MAX, TIME_MIN
+from orderwire.audit.kernels.columns import TIME_MAX, TIME_MIN, unique_order
 from orderwire.audit.kernels.lives import Lives, lined_up
 from orderwire.audit.kernels.total_columns import GROUP_NEEDED, GroupColumns, group_columns_of
 from orderwire.base.tabular.arrays import I64, integers
@@ -41,13 +41,7 @@ class ClosingRange:
     def arranged(self, table: pa.Table) -> tuple[pa.Table, GroupColumns]:
         """Sort and deduplicate events by process and position; return the table and its columns."""
         lined = lined_up(table, self.lives)
-        process, position = integers(lined, "process"), integers(lined, "position")
-        order = np.lexsort((position, process))
-        again = np.zeros(len(order), np.bool_)
-        again[1:] = (process[order][1:] == process[order][:-1]) & (
-            position[order][1:] == position[order][:-1]
-        )
-        rows = pa.array(order[~again])
+        rows = pa.array(unique_order(integers(lined, "process"), integers(lined, "position")))
         columns = group_columns_of(lined.take(rows), self.members)
         return table.take(rows).combine_chunks(), columns
 

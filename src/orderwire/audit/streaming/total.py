@@ -38,11 +38,11 @@ class LiveTotal:
     """Checks one totally ordered run."""
 
     def __init__(self) -> None:
-        self._order = LiveOrder()
-        self._views = LiveViews()
-        self._channel = LiveChannel()
-        self._settled_ns = TIME_MIN
-        self._slow = False
+        self.state = TotalState()
+        """The state to checkpoint with `tables`."""
+        self._order = LiveOrder(self.state.order)
+        self._views = LiveViews(self.state.views)
+        self._channel = LiveChannel(self.state.channel)
 
     @property
     def held(self) -> int:
@@ -54,7 +54,7 @@ class LiveTotal:
     def uncertain(self) -> bool:
         """Whether some events could not be checked."""
         overfull = self._order.state.overfull or self._views.state.overfull
-        return self._slow or overfull or self._channel.state.slow
+        return self.state.slow or overfull or self._channel.state.slow
 
     def close(self, held: pa.Table, closing: ClosingRange) -> pa.Table:
         """Check the events in the range of `closing`; return the violations not yet reported."""
@@ -66,8 +66,8 @@ class LiveTotal:
         about = new.filter(pc.field("kind").isin(_MESSAGES))
         stamp_ns, time_ns = integers(about, "stamp_ns"), integers(about, "time_ns")
         ahead = stamp_ns > time_ns + closing.window_ns
-        self._slow |= bool(np.any((stamp_ns < self._settled_ns) | ahead))
-        self._settled_ns = closing.settled_ns
+        self.state.slow |= bool(np.any((stamp_ns < self.state.settled_ns) | ahead))
+        self.state.settled_ns = closing.settled_ns
         delivered = about.filter(pc.field("kind") == EventKind.DELIVER.value)
         return pa.concat_tables(
             [
@@ -92,17 +92,6 @@ class LiveTotal:
         """Return the processes that are not in the last membership view."""
         return self._views.views(members, lives).departed
 
-    @property
-    def state(self) -> TotalState:
-        """The state to checkpoint with `tables`."""
-        return TotalState(
-            order=self._order.state,
-            views=self._views.state,
-            channel=self._channel.state,
-            settled_ns=self._settled_ns,
-            slow=self._slow,
-        )
-
     def tables(self) -> dict[str, pa.Table]:
         """Return the events that are kept."""
         return {
@@ -118,4 +107,4 @@ class LiveTotal:
         self._views.state, self._views.marks = state.views, tables.pop("total_marks")
         self._views.open = tables.pop("total_open")
         self._channel.state, self._channel.kept = state.channel, tables.pop("total_channel")
-        self._settled_ns, self._slow = state.settled_ns, state.slow
+        self.state = state

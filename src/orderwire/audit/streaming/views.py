@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from orderwire.audit.kernels.columns import rows_of
 from orderwire.audit.kernels.lives import Lives, lined_up
 from orderwire.audit.kernels.stays import Views, views_of
 from orderwire.audit.kernels.total_columns import GroupColumns, group_columns_of
@@ -46,8 +47,8 @@ class ViewsState(msgspec.Struct, kw_only=True):
 class LiveViews:
     """Checks the membership views of one run, and the deliveries in each."""
 
-    def __init__(self) -> None:
-        self.state = ViewsState()
+    def __init__(self, state: ViewsState) -> None:
+        self.state = state
         self.marks = KEPT.empty_table()
         self.open = KEPT.empty_table()
         """Sends and deliveries of messages that are unsettled, or that a destination lacks."""
@@ -91,7 +92,9 @@ class LiveViews:
         )
         reported = set(self.state.told)
         fresh = []
-        for row, key in enumerate(_keys(found)):
+        for row, key in enumerate(
+            rows_of(found, "kind", "process", "position", "source", "number")
+        ):
             if key not in reported:
                 reported.add(key)
                 fresh.append(row)
@@ -130,8 +133,3 @@ class LiveViews:
 
 def _of(kinds: Sequence[EventKind]) -> pc.Expression:
     return pc.field("kind").isin([kind.value for kind in kinds])
-
-
-def _keys(found: pa.Table) -> list[Key]:
-    names = ("kind", "process", "position", "source", "number")
-    return list(zip(*(found.column(name).to_pylist() for name in names), strict=True))
