@@ -9,29 +9,29 @@ from protocol_harness.random_runs import RandomRun
 
 from orderwire.audit.batch.audit import audit
 from orderwire.audit.batch.source import TableSource
+from orderwire.audit.pages.space_time import MessageKey, causal_chain
+from orderwire.trace.events import EventKind
 from orderwire.trace.schema import table_from_events
-from orderwire_lab.oracles.chain import causal_chain
 
 
 @given(seed=st.integers(0, 2**32))
 @settings(max_examples=40)
 def test_each_violation_has_a_chain(seed: int) -> None:
-    run = RandomRun(Random(seed))
-    table = table_from_events(run.run(30))
-    _, rows = audit(TableSource(table))
+    events = RandomRun(Random(seed)).run(30)
+    _, rows = audit(TableSource(table_from_events(events)))
     for row in rows.to_pylist():
         if row["check"] != "O1":
             continue
-        earlier = (row["source"], row["number"])
-        later = (row["witness_source"], row["witness_number"])
-        chain = causal_chain(table, earlier, later, run.settings.members)
-        assert (chain[0].kind, chain[0].source, chain[0].number) == ("send", *earlier)
-        assert (chain[-1].kind, chain[-1].source, chain[-1].number) == ("send", *later)
+        earlier = MessageKey(row["source"], row["number"])
+        later = MessageKey(row["witness_source"], row["witness_number"])
+        chain = causal_chain(events, earlier, later)
+        assert (chain[0], chain[-1]) == (earlier, later)
         for one, two in pairwise(chain):
-            if two.kind == "deliver" and two.process != one.process:
-                assert (one.kind, one.source, one.number) == ("send", two.source, two.number)
-            else:
-                assert one.process == two.process
-                assert one.position < two.position
-            assert one.time_ns <= two.time_ns
-        assert causal_chain(table, later, earlier, run.settings.members) == []
+            steps = [
+                (event.kind, MessageKey(event.source, event.number))
+                for event in events
+                if event.process == two.source
+            ]
+            before = steps[: steps.index((EventKind.SEND, two))]
+            assert (EventKind.SEND, one) in before or (EventKind.DELIVER, one) in before
+        assert causal_chain(events, later, earlier) == []
