@@ -23,7 +23,6 @@ from orderwire_lab.sim.causal.scenarios import SCENARIOS, find_scenario
 from orderwire_lab.sim.causal.swarm import drawn
 
 SHOWN_VIOLATIONS_MAX = 5
-_NOTHING: tuple[Any, ...] = (None, [], ())
 
 
 @click.group()

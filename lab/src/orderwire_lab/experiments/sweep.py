@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
+from msgspec.structs import replace
 from pyspark.sql import SparkSession
 
 from orderwire.base.files import replacing
@@ -115,7 +116,7 @@ def sweep(
                     running[pool.submit(act, job)] = job
                 for done in wait(running, return_when=FIRST_COMPLETED).done:
                     found = done.result()
-                    _append(folder, [_with_replay(each, replays) for each in found])
+                    _append(folder, [replace(each, replay=replays[each.key]) for each in found])
                     progress.done(running.pop(done), found)
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
@@ -182,10 +183,6 @@ def _duration(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 90 else f"{seconds / 60:.0f} min"
 
 
-def _with_replay(each: SweepResult, replays: dict[str, str]) -> SweepResult:
-    return msgspec.structs.replace(each, replay=replays[each.key])
-
-
 def _left(spark: SparkSession, work: Sequence[SweepWork], folder: Path) -> list[SweepWork]:
     """Return the rows without a successful result, the most expensive first."""
     keys = {each.key for each in work}
@@ -219,16 +216,8 @@ def _job(
                 found = run_apart(run, row["key"], row["spec"], limit_s)
                 yield pa.RecordBatch.from_pylist([msgspec.to_builtins(found)], RESULTS)
 
-    schema = ", ".join(f"{name} {_SQL[kind]}" for name, kind in zip(*_columns(), strict=True))
-    rows = frame.mapInArrow(each_batch, schema).toArrow().to_pylist()
+    rows = frame.mapInArrow(each_batch, compat.spark_schema(RESULTS)).toArrow().to_pylist()
     return [msgspec.convert(row, SweepResult) for row in rows]
-
-
-_SQL = {pa.string(): "string", pa.float64(): "double"}
-
-
-def _columns() -> tuple[list[str], list[pa.DataType]]:
-    return RESULTS.names, RESULTS.types
 
 
 def _append(folder: Path, found: Sequence[SweepResult]) -> None:

@@ -1,6 +1,7 @@
 """Turns the event arrays of the trace generators into Arrow record batches."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -8,8 +9,17 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from orderwire.audit.kernels.columns import KINDS, START, U8
+from orderwire.base.tabular.arrays import I64
 from orderwire.trace.events import RunSettings
 from orderwire.trace.schema import arrow_schema
+
+CHUNK_EVENTS = 131_072
+
+
+def chunks(events: Mapping[str, npt.NDArray[Any]]) -> Iterator[dict[str, npt.NDArray[Any]]]:
+    """Divide columns into consecutive parts of `CHUNK_EVENTS` rows."""
+    for start in range(0, len(events["time"]), CHUNK_EVENTS):
+        yield {name: values[start : start + CHUNK_EVENTS] for name, values in events.items()}
 
 
 def trace_batch(
@@ -52,3 +62,14 @@ def destination_masks(rows: U8) -> pa.Array:
     return pa.Array.from_buffers(
         pa.binary(), len(rows), [None, pa.py_buffer(offsets), pa.py_buffer(data)]
     )
+
+
+def positions(group: I64) -> I64:
+    """Return for each row how many rows of its group came before it."""
+    order = np.argsort(group, kind="stable")
+    ordered = group[order]
+    opens = np.flatnonzero(np.append(True, ordered[1:] != ordered[:-1]))
+    sizes = np.diff(np.append(opens, len(ordered)))
+    counts = np.empty(len(group), np.int64)
+    counts[order] = np.arange(len(group)) - np.repeat(opens, sizes)
+    return counts

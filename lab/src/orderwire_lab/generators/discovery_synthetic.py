@@ -30,9 +30,8 @@ from orderwire.base.tabular.arrays import I64
 from orderwire.trace.discovery_events import LEFT, SILENT
 from orderwire.trace.events import NO_ORDER, DiscoveryRun, RunSettings
 from orderwire.trace.schema import arrow_schema
-from orderwire_lab.generators.columns import trace_batch
+from orderwire_lab.generators.columns import chunks, positions, trace_batch
 
-CHUNK_EVENTS = 131_072
 _REASONS = ("", SILENT, LEFT, "JOIN", "JOIN_ACK", "UPDATE", "HEARTBEAT")
 _SILENT, _LEFT, _JOIN, _JOIN_ACK, _UPDATE, _HEARTBEAT = range(1, len(_REASONS))
 _NS_PER_MS = 1_000_000
@@ -109,10 +108,8 @@ def synthetic_domain(settings: SyntheticDomain) -> pa.Table:
 
 def synthetic_domain_batches(settings: SyntheticDomain) -> Iterator[pa.RecordBatch]:
     """Yield the trace in time order, in batches of `CHUNK_EVENTS`."""
-    rows = _ordered(list(_all_rows(settings)))
     reasons = pa.array(_REASONS, pa.string())
-    for start in range(0, len(rows["time"]), CHUNK_EVENTS):
-        part = {name: values[start : start + CHUNK_EVENTS] for name, values in rows.items()}
+    for part in chunks(_ordered(list(_all_rows(settings)))):
         count = len(part["time"])
         has_peer = ~np.isin(part["kind"], [START, END, BOOT, UPDATE, LEAVE, GONE])
         has_incarnation = np.isin(part["kind"], [ADOPT, LEARN, EXPIRE])
@@ -315,10 +312,4 @@ def _ordered(parts: list[_Rows]) -> _Rows:
     rank[[LEAVE, GONE]], rank[END] = len(KINDS), len(KINDS) + 1
     order = np.lexsort((rank[rows["kind"]], rows["time"]))
     rows = {name: values[order] for name, values in rows.items()}
-    process = rows["process"]
-    grouped = np.argsort(process, kind="stable")
-    sizes = np.bincount(process)
-    position = np.empty(len(process), np.int64)
-    first = np.repeat(np.cumsum(sizes) - sizes, sizes)
-    position[grouped] = np.arange(len(process)) - first
-    return rows | {"position": position}
+    return rows | {"position": positions(rows["process"])}

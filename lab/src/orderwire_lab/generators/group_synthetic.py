@@ -15,10 +15,9 @@ from orderwire.base.chance import stream
 from orderwire.base.tabular.arrays import I64
 from orderwire.trace.events import RunSettings
 from orderwire.trace.schema import arrow_schema
-from orderwire_lab.generators.columns import destination_masks, trace_batch
+from orderwire_lab.generators.columns import chunks, destination_masks, positions, trace_batch
 
 SLOT_NS = 100_000
-CHUNK_EVENTS = 131_072
 
 
 class GroupTraceSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -56,10 +55,8 @@ def synthetic_group(settings: GroupTraceSettings) -> pa.Table:
 
 def synthetic_group_batches(settings: GroupTraceSettings) -> Iterator[pa.RecordBatch]:
     """Yield the trace in time order, in batches of `CHUNK_EVENTS`."""
-    rows = _rows(settings)
     width = (settings.members + 7) // 8
-    for start in range(0, len(rows["time"]), CHUNK_EVENTS):
-        part = {name: values[start : start + CHUNK_EVENTS] for name, values in rows.items()}
+    for part in chunks(_rows(settings)):
         count = len(part["time"])
         kind = part["kind"]
         masks = part["mask"].astype("<u8").view(np.uint8).reshape(-1, 8)
@@ -85,10 +82,7 @@ def _rows(settings: GroupTraceSettings) -> dict[str, I64]:
     bits = np.zeros((count, members), np.bool_)
     np.put_along_axis(bits, rank[:, : settings.destinations], values=True, axis=1)
     mask = bits.astype(np.int64) @ (1 << np.arange(members))
-    number = np.empty(count, np.int64)
-    for member in range(members):
-        mine = source == member
-        number[mine] = np.arange(np.count_nonzero(mine))
+    number = positions(source)
     place = np.arange(count)
     sent = (place + 1) * SLOT_NS
     message, process = np.nonzero(bits)
@@ -131,9 +125,7 @@ def _rows(settings: GroupTraceSettings) -> dict[str, I64]:
     joined = _faulty(joined, settings, rng)
     ordered = np.lexsort((joined["order"], joined["time"], joined["process"]))
     joined = {name: values[ordered] for name, values in joined.items()}
-    sizes = np.bincount(joined["process"], minlength=members)
-    first = np.cumsum(sizes) - sizes
-    joined["position"] = np.arange(len(ordered)) - first[joined["process"]]
+    joined["position"] = positions(joined["process"])
     by_time = np.argsort(joined["time"], kind="stable")
     return {name: values[by_time] for name, values in joined.items()}
 

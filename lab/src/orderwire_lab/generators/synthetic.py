@@ -26,9 +26,7 @@ from orderwire.audit.kernels.columns import (
 from orderwire.base.tabular.arrays import I64
 from orderwire.trace.events import RunSettings
 from orderwire.trace.schema import arrow_schema
-from orderwire_lab.generators.columns import destination_masks, trace_batch
-
-CHUNK_EVENTS = 131_072
+from orderwire_lab.generators.columns import chunks, destination_masks, positions, trace_batch
 
 
 class SyntheticFaults(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -64,8 +62,6 @@ class SyntheticSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     seed: int = 1
     run_id: str = "synthetic"
     algorithm: str = "jang-delta"
-    short_every: int = 0
-    """Every Nth message has its own lifetime, two thirds of the run's; 0 disables this."""
     faults: SyntheticFaults = SyntheticFaults()
 
     def run_settings(self) -> RunSettings:
@@ -82,11 +78,8 @@ def synthetic_table(settings: SyntheticSettings) -> pa.Table:
 
 def synthetic_batches(settings: SyntheticSettings) -> Iterator[pa.RecordBatch]:
     """Yield the trace in time order, in batches of `CHUNK_EVENTS`."""
-    events = _events(settings)
-    count = len(events["time"])
     reasons = pa.array([*REASONS, ""], pa.string())
-    for start in range(0, count, CHUNK_EVENTS):
-        part = {name: values[start : start + CHUNK_EVENTS] for name, values in events.items()}
+    for part in chunks(_events(settings)):
         rows = len(part["time"])
         columns = {
             "stamp_ns": part["stamp_ns"],
@@ -95,20 +88,8 @@ def synthetic_batches(settings: SyntheticSettings) -> Iterator[pa.RecordBatch]:
             "reason": reasons.take(pa.array(part["reason"])),
             "control_bytes": np.full(rows, 24, np.int32),
             "payload_bytes": np.full(rows, 100, np.int32),
-            "lifetime_ns": _own_lifetimes(part, settings),
         }
         yield trace_batch(settings.run_id, settings.run_settings(), part, columns)
-
-
-def _own_lifetimes(
-    events: dict[str, npt.NDArray[np.generic]], settings: SyntheticSettings
-) -> pa.Array:
-    every = settings.short_every
-    if not every:
-        return pa.nulls(len(events["number"]), pa.int64())
-    short = (events["kind"] == SEND) & (events["number"].astype(np.int64) % every == 0)
-    lifetimes = np.full(len(short), 2 * settings.latency_ns)
-    return pa.array(lifetimes, mask=~short)
 
 
 def _events(settings: SyntheticSettings) -> dict[str, npt.NDArray[np.generic]]:
@@ -120,7 +101,7 @@ def _events(settings: SyntheticSettings) -> dict[str, npt.NDArray[np.generic]]:
     gaps = rng.integers(1, 2 * settings.interval_ns, sends)
     sent = 1_000 + np.cumsum(gaps)
     source = rng.integers(0, members, sends)
-    number = _counts(source)
+    number = positions(source)
     # Consecutive non-zero offsets from the sender give distinct destinations that exclude it.
     base = rng.integers(1, members, sends)
     offset = (base[:, None] - 1 + np.arange(fan_out)) % (members - 1) + 1
@@ -168,20 +149,9 @@ def _events(settings: SyntheticSettings) -> dict[str, npt.NDArray[np.generic]]:
     joined = {name: np.concatenate(parts) for name, parts in columns.items()}
     order = np.argsort(joined["time"], kind="stable")
     events: dict[str, npt.NDArray[np.generic]] = {k: v[order] for k, v in joined.items()}
-    events["position"] = _counts(joined["process"][order])
+    events["position"] = positions(joined["process"][order])
     events["mask"] = _bits(joined["mask"][order], destination.reshape(sends, fan_out), members)
     return events
-
-
-def _counts(group: I64) -> I64:
-    """Return for each row how many rows of its group came before it."""
-    order = np.argsort(group, kind="stable")
-    ordered = group[order]
-    opens = np.flatnonzero(np.append(True, ordered[1:] != ordered[:-1]))
-    sizes = np.diff(np.append(opens, len(ordered)))
-    counts = np.empty(len(group), np.int64)
-    counts[order] = np.arange(len(group)) - np.repeat(opens, sizes)
-    return counts
 
 
 def _bits(message: I64, destination: I64, members: int) -> npt.NDArray[np.uint8]:

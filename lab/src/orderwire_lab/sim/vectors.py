@@ -64,6 +64,13 @@ class VectorReport(msgspec.Struct):
         else:
             self.failed.append(VectorFailure(file, algorithm, why))
 
+    def count_all(self, file: str, algorithm: str, outcomes: list[str | None]) -> None:
+        """Count all checks of a file, which is not covered if it has none."""
+        for why in outcomes:
+            self.count(file, algorithm, why)
+        if not outcomes:
+            self.not_covered.append(NotCovered(file, "expect", NOTHING))
+
 
 def find_files(path: Path) -> list[Path]:
     """Return the JSON files of a folder and the folders in it, or the file itself."""
@@ -92,18 +99,10 @@ def _check_file(
 ) -> None:
     raw = _read_object(path)
     if is_discovery(raw):
-        outcomes = check_discovery(raw)
-        for why in outcomes:
-            report.count(file, "fdp", why)
-        if not outcomes:
-            report.not_covered.append(NotCovered(file, "expect", NOTHING))
+        report.count_all(file, "fdp", check_discovery(raw))
         return
     if "sends" not in raw and is_selective_total(raw):
-        outcomes = check_selective_total(raw)
-        for why in outcomes:
-            report.count(file, TachikawaST.NAME, why)
-        if not outcomes:
-            report.not_covered.append(NotCovered(file, "expect", NOTHING))
+        report.count_all(file, TachikawaST.NAME, check_selective_total(raw))
         return
     scenario = read_scenario(raw)
     unknown = sorted(set(raw) - set(VectorScenario.__struct_encode_fields__))

@@ -46,7 +46,6 @@ def test_copies_arrive_after_their_delay() -> None:
     links.send(0, 2, b"b")
     links.world.run(100)
     assert links.arrived == [(3, 0, 2, b"b"), (10, 0, 1, b"a")]
-    assert links.network.last_arrival_ns == 10
 
 
 def test_lost_copies_are_counted_and_reported_by_link_index() -> None:

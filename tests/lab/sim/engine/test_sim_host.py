@@ -57,14 +57,11 @@ class Pinger:
     def __init__(self, me: ProcessId) -> None:
         self.me = me
         self.alarm: Instant | None = None
-        self.operations = 0
 
     def submit(self, command: Begin, now: Instant) -> Effects:
-        self.operations += 1
         return [Indicate("begun"), Broadcast(Ping(command.hops))]
 
     def receive(self, source: ProcessId, pdu: Ping, now: Instant) -> Effects:
-        self.operations += 3
         if pdu.hops:
             return [Indicate(f"ping {pdu.hops}"), Send(source, Ping(pdu.hops - 1), Via.STREAM)]
         self.alarm = Instant(now + self.alarm_ns)
@@ -98,12 +95,6 @@ class PingFamily:
 
     def crashed(self, me: ProcessId) -> None:
         self.group.indications.append((self.group.world.now_ns, me, "crashed"))
-
-    def copy_lost(self, source: int, to: int, incarnation: int, copy: int) -> None:
-        raise AssertionError("no copy is lost here")
-
-    def loss_report(self, source: ProcessId, copy: int) -> None:
-        return None
 
 
 class Group:
@@ -247,7 +238,7 @@ def test_a_core_that_does_not_act_on_a_deadline_is_caught() -> None:
 
 
 def test_computation_delays_effects_and_queues_inputs() -> None:
-    group = Group(computation=Computation(input_ns=20, operation_ns=1))
+    group = Group(computation=Computation(input_ns=23, submit_ns=21))
     group.at(0, group.hosts[0].submit, Begin(1))
     group.at(0, group.hosts[0].submit, Begin(1))
     group.world.run(1_000)
@@ -266,17 +257,3 @@ def test_a_queued_arrival_keeps_its_time() -> None:
     assert [arrival.now for arrival in arrivals] == [60, 61]
     assert isinstance(group.hosts[1], ChargedHost)
     assert group.hosts[1].busy_ns == 150  # Two arrivals, one alarm.
-
-
-class Uncounted:
-    """A core without a count of operations."""
-
-    def __init__(self, me: ProcessId) -> None:
-        self.inner = Pinger(me)
-        self.submit, self.receive = self.inner.submit, self.inner.receive
-        self.wake, self.next_deadline = self.inner.wake, self.inner.next_deadline
-
-
-def test_a_cost_per_operation_needs_a_core_that_counts_operations() -> None:
-    with pytest.raises(ValueError, match="Uncounted does not count its operations"):
-        Group(computation=Computation(operation_ns=1), core=Uncounted)  # type: ignore[arg-type]

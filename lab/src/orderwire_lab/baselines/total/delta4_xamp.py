@@ -12,8 +12,8 @@ Cost: 2 + d transmissions.
 """
 
 from collections.abc import Mapping
-from heapq import heapify, heappop, heappush
-from itertools import pairwise
+from graphlib import TopologicalSorter
+from heapq import heappop, heappush
 
 import msgspec
 
@@ -78,25 +78,16 @@ class Delta4Xamp(TwoPhase):
 
 def in_one_order(chains: list[list[Key]]) -> list[Key]:
     """Merge subsequences of one total order topologically, breaking ties by key."""
-    after: dict[Key, set[Key]] = {}
-    before: dict[Key, int] = {}
+    graph: TopologicalSorter[Key] = TopologicalSorter()
     for chain in chains:
-        for key in chain:
-            after.setdefault(key, set())
-            before.setdefault(key, 0)
-        for one, other in pairwise(chain):
-            if other not in after[one]:
-                after[one].add(other)
-                before[other] += 1
-    ready = [key for key, count in before.items() if not count]
-    heapify(ready)
+        for at, key in enumerate(chain):
+            graph.add(key, *chain[max(0, at - 1) : at])
+    graph.prepare()
+    ready: list[Key] = []
     merged = []
-    while ready:
-        key = heappop(ready)
-        merged.append(key)
-        for other in sorted(after[key]):
-            before[other] -= 1
-            if not before[other]:
-                heappush(ready, other)
-    assert len(merged) == len(before), "the channel's order has a cycle"
+    while graph.is_active():
+        for key in graph.get_ready():
+            heappush(ready, key)
+        merged.append(heappop(ready))
+        graph.done(merged[-1])
     return merged

@@ -18,7 +18,6 @@ from orderwire.messaging.causal.core.pdu import (
     Delivered,
     Discarded,
     DiscardReason,
-    Lost,
     Multicast,
     OrderingIndication,
     PduCodec,
@@ -164,10 +163,6 @@ class OrderingGroup:
         """Record a loss. `finish` identifies the message, as `Sent` may not be indicated yet."""
         self._unreported_losses[to, source] += 1
         self._lost_copies.append((source, to, incarnation, copy))
-
-    def loss_report(self, source: ProcessId, copy: int) -> Lost:
-        """Return the command that notifies a core of a lost message."""
-        return Lost(source, copy, copy)
 
     def note_loss_told(self, me: ProcessId, source: ProcessId) -> None:
         """Record that the link reported a lost message to process `me`."""

@@ -9,6 +9,8 @@ shrink the ordering metadata of the last n messages.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -50,8 +52,6 @@ class MeasurePlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """Whether to also compute sizes in the papers' published layout, which is slower."""
     printed_uplink: bool = False
     """Whether the uplink carries the published layout instead of Orderwire's encoding."""
-    header_bytes: int = 0
-    """Uplink bytes per message in addition to payload and ordering metadata."""
 
 
 class Measures(msgspec.Struct, kw_only=True):
@@ -84,17 +84,15 @@ class Measures(msgspec.Struct, kw_only=True):
     """Processor time of all arrivals and timers together; 0 without a timer."""
 
 
+@dataclass(slots=True)
 class _Frame:
     """A PDU on the simulated network, with its length on the wire."""
 
-    __slots__ = ("data", "length", "pdu", "printed")
-
-    def __init__(self, pdu: Any, printed: int, length: int, data: bytes) -> None:
-        self.pdu = pdu
-        self.printed = printed
-        self.length = length
-        self.data = data
-        """The encoded PDU of a timed run; empty otherwise."""
+    pdu: Any
+    printed: int
+    length: int
+    data: bytes
+    """The encoded PDU of a timed run; empty otherwise."""
 
     def __len__(self) -> int:
         return self.length
@@ -117,7 +115,7 @@ class _Carrier:
         plan = self._plan
         printed = 0 if self._printed is None else self._printed(pdu, plan.settings)
         control = printed if plan.printed_uplink else len(pdu.control)
-        length = plan.header_bytes + control + plan.workload.payload_bytes
+        length = control + plan.workload.payload_bytes
         return _Frame(pdu, printed, length, data)
 
 
@@ -278,13 +276,6 @@ class _Group:
         """Never called: nothing crashes here."""
         raise AssertionError("nothing crashes here")
 
-    def copy_lost(self, source: int, to: int, incarnation: int, copy: int) -> None:
-        """Do nothing: the losses are the messages that are neither delivered nor dropped."""
-
-    def loss_report(self, source: ProcessId, copy: int) -> Lost:
-        """Return the command that notifies a core of a lost message."""
-        return Lost(source, copy, copy)
-
 
 def measure(
     plan: MeasurePlan, algorithm: Algorithm, seed: int, *, timer: Callable[[], int] | None = None
@@ -302,36 +293,25 @@ def measure(
     hosts: list[SimHost] = []
 
     def tell_lost(source: int, to: int, incarnation: int, copy: int) -> None:
-        hosts[to].submit(group.loss_report(ProcessId(source), copy))
+        hosts[to].submit(Lost(ProcessId(source), copy, copy))
 
     network = _CountingNetwork(
-        group,
-        world,
-        members,
-        plan.network,
-        stream(seed, "network"),
-        on_lost=group.copy_lost,
-        tell_lost=tell_lost,
+        group, world, members, plan.network, stream(seed, "network"), tell_lost=tell_lost
     )
+    make: Callable[..., SimHost] = SimHost
+    if plan.computation is not None:
+        make = partial(ChargedHost, computation=plan.computation)
     for me in range(members):
-        charged: dict[str, Any] = {}
-        kind: type[SimHost] = SimHost
-        if plan.computation is not None:
-            charged["computation"] = plan.computation
-            kind = ChargedHost
-        hosts.append(
-            kind(
-                ProcessId(me),
-                world,
-                network,
-                clocks_[me],
-                group,
-                members=members,
-                timer_granularity_ns=plan.clocks.timer_granularity_ns,
-                **charged,
-            )
+        host = make(
+            ProcessId(me),
+            world,
+            network,
+            clocks_[me],
+            group,
+            members=members,
+            timer_granularity_ns=plan.clocks.timer_granularity_ns,
         )
-    for host in hosts:
+        hosts.append(host)
         network.attach(host.arrive)
     for host in hosts:
         host.start()

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from hashlib import blake2b
 
 import msgspec
@@ -12,7 +13,7 @@ from orderwire.base import Destinations, Input, ProcessId, ms, probe, stream
 from orderwire.base.probes import hits
 from orderwire.messaging.causal.core.algorithm import Algorithm
 from orderwire.messaging.causal.core.catalog import ALGORITHMS
-from orderwire.messaging.causal.core.pdu import Delivered, Multicast, OrderingIndication
+from orderwire.messaging.causal.core.pdu import Lost, Multicast, OrderingIndication
 from orderwire.messaging.causal.core.recovery import UNREACHABLE_CHECKS
 from orderwire.trace.events import Event
 from orderwire_lab.sim.causal.clock_faults import FaultyClock, SyncedHost
@@ -140,7 +141,7 @@ class _Simulation:
             timer_slack_ns=self._timer_slack_ns(),
             trace_receives=scenario.trace_receives,
             quarantine=scenario.faults.quarantine,
-            on_delivered=self._delivered,
+            on_delivered=lambda me, _: self._applications.delivered(me),
         )
         self._network = network = SimNetwork(
             world,
@@ -294,29 +295,17 @@ class _Simulation:
 
     def _host(self, me: ProcessId, record: Callable[[ProcessId, Input], None] | None) -> SimHost:
         scenario = self._scenario
-        clock = self._clocks[me]
-        members = scenario.settings.members
-        granularity_ns = scenario.clocks.timer_granularity_ns
+        make: Callable[..., SimHost] = SimHost if scenario.faults.clocks is None else SyncedHost
         if scenario.computation is not None:
-            return ChargedHost(
-                me,
-                self._world,
-                self._network,
-                clock,
-                self._group,
-                members=members,
-                timer_granularity_ns=granularity_ns,
-                record=record,
-                computation=scenario.computation,
-            )
-        return (SimHost if scenario.faults.clocks is None else SyncedHost)(
+            make = partial(ChargedHost, computation=scenario.computation)
+        return make(
             me,
             self._world,
             self._network,
-            clock,
+            self._clocks[me],
             self._group,
-            members=members,
-            timer_granularity_ns=granularity_ns,
+            members=scenario.settings.members,
+            timer_granularity_ns=scenario.clocks.timer_granularity_ns,
             record=record,
         )
 
@@ -335,9 +324,6 @@ class _Simulation:
         host.submit(command)
         return True
 
-    def _delivered(self, me: ProcessId, delivered: Delivered) -> None:
-        self._applications.delivered(me)
-
     def _send_healed(self, me: ProcessId, everyone: Destinations) -> None:
         to = Destinations(everyone & ~(1 << me) or everyone)
         assert self._submit(me, Multicast(self._applications.payload(), to)), "must not be quiet"
@@ -346,7 +332,7 @@ class _Simulation:
         host = self._hosts[to]
         if host.running:
             self._group.note_loss_told(ProcessId(to), ProcessId(source))
-            host.submit(self._group.loss_report(ProcessId(source), copy))
+            host.submit(Lost(ProcessId(source), copy, copy))
 
     def _plan_faults(self) -> None:
         world, faults = self._world, self._scenario.faults

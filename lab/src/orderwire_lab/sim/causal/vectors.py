@@ -22,7 +22,7 @@ from orderwire_lab.oracles.delta import (
 )
 from orderwire_lab.oracles.history import rebuild
 from orderwire_lab.sim.causal.schedule import ReplayedSchedule, Schedule, ScheduledSend, replay
-from orderwire_lab.sim.engine.vector_format import VectorError, without_remarks
+from orderwire_lab.sim.engine.vector_format import VectorError, read, without_remarks
 
 EXACT = "exact"
 """The family of the algorithms that deliver as soon as the definition allows."""
@@ -33,11 +33,7 @@ TICKS_MAX = 1 << 60
 
 
 class VectorSend(
-    msgspec.Struct,
-    frozen=True,
-    kw_only=True,
-    rename={"sender": "from"},
-    forbid_unknown_fields=True,
+    msgspec.Struct, frozen=True, kw_only=True, rename={"sender": "from"}, forbid_unknown_fields=True
 ):
     """One message of a scenario."""
 
@@ -106,10 +102,7 @@ def read_scenario(raw: Mapping[str, Any]) -> VectorScenario:
         kind = raw.get("kind")
         what = f"kind {kind!r}" if kind is not None else f"keys {', '.join(sorted(raw)) or 'none'}"
         raise VectorError(f"unknown test vector format: {what}")
-    try:
-        scenario = msgspec.convert(without_remarks(raw), VectorScenario)
-    except msgspec.ValidationError as error:
-        raise VectorError(f"malformed scenario: {error}") from error
+    scenario = read(without_remarks(raw), VectorScenario, "scenario")
     _check_names(scenario)
     return scenario
 

@@ -15,8 +15,7 @@ from orderwire_lab.sim.discovery.population import (
     LevelSplit,
     split_levels,
 )
-from orderwire_lab.sim.discovery.ring_vectors import Checks, equal
-from orderwire_lab.sim.engine.vector_format import VectorError, read
+from orderwire_lab.sim.engine.vector_format import Checks, VectorError, equal, read
 
 TABLE_4_PERCENTS = [percent for *_, percent in TABLE_4_SPLITS.values()]
 """The share of Level 1, case by case.  [S002:tab.4]"""

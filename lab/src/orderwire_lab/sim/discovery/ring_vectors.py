@@ -4,8 +4,8 @@ The formats are those of `tests/vectors/discovery/README.md`.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeAlias, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import msgspec
 
@@ -19,20 +19,10 @@ from orderwire.messaging.discovery.core.ring import (
     successor_rows,
 )
 from orderwire.messaging.discovery.core.settings import ID_SPACE_MAX, MEMBERS_MAX
-from orderwire_lab.sim.engine.vector_format import VectorError, read
-
-Checks: TypeAlias = Iterator[str | None]
-"""One per check: None, or why it failed."""
+from orderwire_lab.sim.engine.vector_format import Checks, VectorError, equal, read
 
 MAP_BYTES_MAX = 1 << 26
 """Largest MAP of a scenario."""
-
-T = TypeVar("T")
-
-
-def equal(what: str, found: Any, expected: Any) -> str | None:
-    """Return the outcome of one check."""
-    return None if found == expected else f"{what} is {found}, expected {expected}"
 
 
 class _Form(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

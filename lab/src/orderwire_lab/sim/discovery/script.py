@@ -18,6 +18,7 @@ from orderwire.messaging.discovery.core.settings import (
     DiscoverySettings,
     Mechanisms,
 )
+from orderwire_lab.sim.discovery.ring_vectors import check_ids
 from orderwire_lab.sim.discovery.world import SERVER
 from orderwire_lab.sim.engine.vector_format import VectorError
 
@@ -86,11 +87,7 @@ class ViewsAt(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Times(
-    msgspec.Struct,
-    frozen=True,
-    kw_only=True,
-    rename={"sender": "frm"},
-    forbid_unknown_fields=True,
+    msgspec.Struct, frozen=True, kw_only=True, rename={"sender": "frm"}, forbid_unknown_fields=True
 ):
     """When one participant sends its own messages of a type."""
 
@@ -299,9 +296,7 @@ def _check_ids(script: Script) -> None:
         *(each.id for each in several(expect.gone_everywhere)),
         *map(int, expect.holder),
     ]
-    odd = sorted({each for each in ids if not 0 <= each < script.params.id_space})
-    if odd:
-        raise VectorError(f"ids {odd} are not within 0 … {script.params.id_space - 1}")
+    check_ids(ids, script.params.id_space)
 
 
 def settings_of(params: ScriptParams) -> DiscoverySettings:

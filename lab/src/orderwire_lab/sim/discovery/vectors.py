@@ -28,18 +28,14 @@ from orderwire.messaging.discovery.core.settings import (
     DiscoverySettings,
 )
 from orderwire_lab.sim.discovery.population_vectors import population
-from orderwire_lab.sim.discovery.ring_vectors import (
-    RING_KINDS,
-    Checks,
-    check_ids,
-    equal,
-    whole,
-)
+from orderwire_lab.sim.discovery.ring_vectors import RING_KINDS, check_ids, whole
 from orderwire_lab.sim.discovery.script import SCRIPT_S_MAX
 from orderwire_lab.sim.discovery.script_run import check_script
 from orderwire_lab.sim.engine.vector_format import (
+    Checks,
     VectorError,
     check_keys,
+    equal,
     read,
     without_remarks,
 )

@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Callable
 from heapq import heappush
-from typing import Any, Protocol, TypeVar, assert_never, runtime_checkable
+from typing import Any, Protocol, assert_never
 
 import msgspec
 
@@ -31,8 +31,6 @@ NEVER = 1 << 63
 BACKLOG_INPUTS_MAX = 1_000_000
 """Most inputs that wait for one busy processor."""
 
-PduT = TypeVar("PduT")
-
 
 class ProtocolFamily(Protocol):
     """The simulator's interface to a protocol family: creates its cores and observes them."""
@@ -56,34 +54,14 @@ class ProtocolFamily(Protocol):
         """Record that the process has crashed and lost its state."""
         ...
 
-    def copy_lost(self, source: int, to: int, incarnation: int, copy: int) -> None:
-        """Record the loss of a message. `copy` is its index on the link, counted from 0."""
-        ...
-
-    def loss_report(self, source: ProcessId, copy: int) -> Any | None:
-        """Return the command that notifies a core of a loss, or None if the family has none."""
-        ...
-
-
-@runtime_checkable
-class CountingCore(Protocol):
-    """A core that counts its own work, for the cost model."""
-
-    @property
-    def operations(self) -> int:
-        """The number of elementary operations so far; never decreases."""
-        ...
-
 
 class Computation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A core's CPU cost model. Costs are counted, not measured, so runs are reproducible."""
+    """A core's CPU cost model. Costs are fixed, not measured, so runs are reproducible."""
 
     input_ns: int = 0
     """Cost of each call into the core."""
     submit_ns: int | None = None
     """Cost of an application command, if it differs from `input_ns`."""
-    operation_ns: int = 0
-    """Cost of each operation that a `CountingCore` core reports."""
     lag_max_ns: int = 20_000_000
     """The longest delay between an input and its effects that the checks tolerate."""
 
@@ -270,16 +248,10 @@ class ChargedHost(SimHost):
         """Computation charged so far, all incarnations together."""
 
     def start(self) -> None:
-        """Start with an empty backlog. Rejects `operation_ns` unless the core is `CountingCore`."""
+        """Start with an empty backlog."""
         self._backlog.clear()
         self._busy = False
         super().start()
-        self._counted = self._core if isinstance(self._core, CountingCore) else None
-        if self._computation.operation_ns and self._counted is None:
-            raise ValueError(
-                f"operation_ns={self._computation.operation_ns} would charge nothing: "
-                f"{type(self._core).__name__} does not count its operations"
-            )
 
     def submit(self, command: Any, now: Instant | None = None) -> None:
         """Queue a command of the application."""
@@ -306,13 +278,12 @@ class ChargedHost(SimHost):
             return
         self._called = act is not SimHost._fire
         self._effects = []
-        before = self._operations()
         act(self, *arguments)
-        charge_ns = self._computation.operation_ns * (self._operations() - before)
+        charge_ns = 0
         if act is SimHost.submit and self._computation.submit_ns is not None:
-            charge_ns += self._computation.submit_ns
+            charge_ns = self._computation.submit_ns
         elif self._called:
-            charge_ns += self._computation.input_ns
+            charge_ns = self._computation.input_ns
         self.busy_ns += charge_ns
         self._busy = True
         world = self._world
@@ -331,6 +302,3 @@ class ChargedHost(SimHost):
     def _apply(self, effects: Effects) -> None:
         self._called = True
         self._effects = effects
-
-    def _operations(self) -> int:
-        return 0 if self._counted is None else self._counted.operations

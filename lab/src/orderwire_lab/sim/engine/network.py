@@ -10,6 +10,7 @@ arrives before the hello. [decision 0008]
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from heapq import heappush
 from random import Random
 from typing import Any, TypeAlias
@@ -85,20 +86,18 @@ class FaultCounts(msgspec.Struct, kw_only=True):
     """Dropped because the sender's or the receiver's incarnation was outdated."""
 
 
+@dataclass(slots=True)
 class _Link:
     """One direction between two processes."""
 
-    __slots__ = ("copies", "cuts", "delay", "held", "incarnation", "last_ns", "met")
-
-    def __init__(self, delay: Sampler) -> None:
-        self.delay = delay
-        self.copies = 0
-        self.cuts = 0
-        self.last_ns = 0
-        self.incarnation = 0
-        self.met = 0
-        """The destination's latest incarnation known to the source."""
-        self.held: list[bytes] = []
+    delay: Sampler
+    copies: int = 0
+    cuts: int = 0
+    last_ns: int = 0
+    incarnation: int = 0
+    met: int = 0
+    """The destination's latest incarnation known to the source."""
+    held: list[bytes] = field(default_factory=list)
 
 
 class SimNetwork:
@@ -111,7 +110,7 @@ class SimNetwork:
         settings: NetworkSettings,
         chance: Random,
         *,
-        on_lost: Callable[[int, int, int, int], None],
+        on_lost: Callable[[int, int, int, int], None] = lambda *_: None,
         tell_lost: Callable[[int, int, int, int], None],
     ) -> None:
         """Both callbacks take source, destination, source incarnation and the message's index.
@@ -143,8 +142,6 @@ class SimNetwork:
             for source in range(members)
         ]
         self.counts = FaultCounts()
-        self.last_arrival_ns = 0
-        """Nothing sent so far arrives, or is reported lost, after this."""
 
     def attach(self, arrive: Arrive) -> None:
         """Connect the next process, in the order of their ids."""
@@ -168,8 +165,6 @@ class SimNetwork:
                 self._send_slow_path(link, source, to, copy, data, via)
                 return
             arrival_ns = world.now_ns + link.delay()
-            if arrival_ns > self.last_arrival_ns:
-                self.last_arrival_ns = arrival_ns
             heappush(heap, (arrival_ns, ARRIVAL, sequence(), arrive[to], source, data))
 
         return send
@@ -217,7 +212,6 @@ class SimNetwork:
     def _send_hello(self, process: int, other: int, incarnation: int) -> None:
         """Send the new incarnation's hello to `other`. The opposite hello takes no time."""
         at_ns = self._world.now_ns + self._links[process][other].delay()
-        self.last_arrival_ns = max(self.last_arrival_ns, at_ns)
         self._world.at(at_ns, ARRIVAL, self._hello, (process, other), incarnation)
 
     def _hello(self, ends: tuple[int, int], incarnation: int) -> None:
@@ -300,7 +294,6 @@ class SimNetwork:
         if self._in_order:
             arrival_ns = max(arrival_ns, link.last_ns)
             link.last_ns = arrival_ns
-        self.last_arrival_ns = max(self.last_arrival_ns, arrival_ns)
         self._world.at(arrival_ns, ARRIVAL, arrive, source, data)
 
     def _send_stream(
@@ -313,7 +306,6 @@ class SimNetwork:
             return
         arrival_ns = max(departure_ns + link.delay(), link.last_ns)
         link.last_ns = arrival_ns
-        self.last_arrival_ns = max(self.last_arrival_ns, arrival_ns)
         ends = (source, link.incarnation, self._links[to][source].incarnation)
         self._world.at(arrival_ns, ARRIVAL, self._arrive_stream, (to, *ends), data)
 
@@ -337,7 +329,6 @@ class SimNetwork:
         if give_up_ns is None:
             return
         told_ns = departure_ns + give_up_ns
-        self.last_arrival_ns = max(self.last_arrival_ns, told_ns)
         self._world.at(told_ns, ARRIVAL, self._report_lost, (source, to), (link.incarnation, copy))
 
     def _report_lost(self, ends: tuple[int, int], which: tuple[int, int]) -> None:

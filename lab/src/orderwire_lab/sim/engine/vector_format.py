@@ -1,18 +1,26 @@
 """Parsing helpers shared by all test vector formats."""
 
-from collections.abc import Mapping
-from typing import Any, TypeVar
+from collections.abc import Iterator, Mapping
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
 REMARKS = frozenset(("note", "comment", "why", "about", "source"))
 """Keys whose string values are comments, at any depth."""
 
+Checks: TypeAlias = Iterator[str | None]
+"""One per check: None, or why it failed."""
+
 T = TypeVar("T")
 
 
 class VectorError(ValueError):
     """The file is not a valid test vector in any documented format."""
+
+
+def equal(what: str, found: Any, expected: Any) -> str | None:
+    """Return the outcome of one check."""
+    return None if found == expected else f"{what} is {found}, expected {expected}"
 
 
 def without_remarks(raw: Any) -> Any:

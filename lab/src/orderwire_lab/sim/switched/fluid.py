@@ -53,14 +53,13 @@ class FluidStreams(SimStreams):
         heappush(world.heap, (at_ns, ARRIVAL, world.sequence(), message[3], to, message))
 
     def _arrives(self, to: int, message: Frame) -> None:
-        source, size, _, _, (connection, segments, item) = message
+        source, _, _, _, (connection, segments, item) = message
         counts = self._link.counts[to]
         if self._holds(to, source, connection):
             side = connection.side(to)
             if not connection.open[side]:
                 self._begin(connection, side)
             counts.received += segments
-            counts.received_bytes += size
             self._deliver(to, source, item)
         elif not self._link.is_silent(to):
             self._reset(to, source, connection)
@@ -89,6 +88,4 @@ class FluidStreams(SimStreams):
         self._world.at(at_ns, TIMER, self._probe, connection, (side, attempt + 1, since_ns))
 
     def _probe_arrives(self, to: int, frame: Frame) -> None:
-        source, connection = frame[0], frame[4]
-        if self._received(to, frame) and not self._holds(to, source, connection):
-            self._reset(to, source, connection)
+        self._accepted(to, frame[0], frame[4])

@@ -31,7 +31,7 @@ import msgspec
 from orderwire.base import stream
 from orderwire_lab.sim.engine.world import ARRIVAL, World
 from orderwire_lab.sim.switched.fluid import FluidStreams
-from orderwire_lab.sim.switched.link import Frame, HostCounts, SwitchedLinks
+from orderwire_lab.sim.switched.link import Frame, SwitchedLinks
 from orderwire_lab.sim.switched.segments import SegmentStreams
 from orderwire_lab.sim.switched.streams import SimStreams
 
@@ -191,10 +191,5 @@ class Lan(SwitchedLinks):
         if self.states[to]:
             self.counts[to].dropped_while_down += 1
             return
-        counts = self.counts[to]
-        counts.received += 1
-        counts.received_bytes += frame[1]
+        self.counts[to].received += 1
         self._deliver(to, frame[0], frame[4])
-
-
-__all__ = ["Deliver", "Frame", "HostCounts", "Lan", "LanSettings"]

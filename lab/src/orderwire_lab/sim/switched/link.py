@@ -6,6 +6,7 @@ receiver's port, and crosses the downlink. A full queue drops it.
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from heapq import heappush
 from random import Random
 from typing import Any, TypeAlias
@@ -23,41 +24,27 @@ _DOWN = 1
 _SILENT = 2
 
 
+@dataclass(slots=True)
 class HostCounts:
     """One host's frame counters. A frame lost in transit is counted at its receiver.
 
     A multicast counts once at its sender and once at each receiver.
     """
 
-    __slots__ = (
-        "dropped_at_host",
-        "dropped_at_receiver",
-        "dropped_at_switch",
-        "dropped_while_down",
-        "frames",
-        "lost",
-        "payload_bytes",
-        "received",
-        "received_bytes",
-        "wire_bytes",
-    )
-
-    def __init__(self) -> None:
-        self.frames = 0
-        """Frames sent, including those that the host's queue dropped."""
-        self.wire_bytes = 0
-        """Their bytes on the wire."""
-        self.payload_bytes = 0
-        """Bytes of the datagrams and stream messages in them, once each."""
-        self.received = 0
-        """Frames received, including stream acknowledgements."""
-        self.received_bytes = 0
-        self.dropped_at_host = 0
-        self.dropped_at_switch = 0
-        self.dropped_at_receiver = 0
-        self.dropped_while_down = 0
-        self.lost = 0
-        """Frames to this host that random loss dropped."""
+    frames: int = 0
+    """Frames sent, including those that the host's queue dropped."""
+    wire_bytes: int = 0
+    """Their bytes on the wire."""
+    payload_bytes: int = 0
+    """Bytes of the datagrams and stream messages in them, once each."""
+    received: int = 0
+    """Frames received, including stream acknowledgements."""
+    dropped_at_host: int = 0
+    dropped_at_switch: int = 0
+    dropped_at_receiver: int = 0
+    dropped_while_down: int = 0
+    lost: int = 0
+    """Frames to this host that random loss dropped."""
 
 
 class SwitchedLinks:

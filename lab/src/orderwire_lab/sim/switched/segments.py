@@ -9,6 +9,7 @@ connections at once and then fills its own queue therefore sees spurious timeout
 
 from bisect import insort
 from collections import deque
+from dataclasses import dataclass, field
 from typing import Any
 
 from orderwire_lab.sim.engine.world import TIMER
@@ -30,57 +31,36 @@ DUPLICATES = 3
 """Duplicate acknowledgements that mean a loss."""
 
 
+@dataclass(slots=True)
 class _Half:
     """The sender's and receiver's state for one direction of a connection."""
 
-    __slots__ = (
-        "congestion",
-        "deadline_ns",
-        "deviation_ns",
-        "duplicates",
-        "early",
-        "end",
-        "messages",
-        "next",
-        "received",
-        "recover",
-        "recovering",
-        "rto_ns",
-        "smoothed_ns",
-        "threshold",
-        "timed",
-        "timer",
-        "unacknowledged",
-        "unanswered_ns",
-    )
-
-    def __init__(self) -> None:
-        self.messages: deque[tuple[int, Any]] = deque()
-        """The end offset and item of each undelivered message."""
-        self.end = 0
-        """Bytes of all messages so far."""
-        self.next = 0
-        self.unacknowledged = 0
-        self.congestion = FIRST_WINDOW_BYTES
-        self.threshold = WINDOW_BYTES
-        self.duplicates = 0
-        self.recovering = False
-        self.recover = 0
-        """The send offset when the last loss was detected, as in NewReno."""
-        self.rto_ns = SYN_RETRY_NS
-        self.smoothed_ns = 0
-        self.deviation_ns = 0
-        self.timed: tuple[int, int] | None = None
-        """Byte whose acknowledgement ends a measured round trip, and when it was sent."""
-        self.deadline_ns: int | None = None
-        self.timer = False
-        """Whether a timer event is scheduled."""
-        self.unanswered_ns = 0
-        """The time since which data has been in flight without a new acknowledgement."""
-        self.received = 0
-        """Contiguous bytes received."""
-        self.early: list[tuple[int, int]] = []
-        """Byte ranges received out of order, sorted."""
+    messages: deque[tuple[int, Any]] = field(default_factory=deque)
+    """The end offset and item of each undelivered message."""
+    end: int = 0
+    """Bytes of all messages so far."""
+    next: int = 0
+    unacknowledged: int = 0
+    congestion: int = FIRST_WINDOW_BYTES
+    threshold: int = WINDOW_BYTES
+    duplicates: int = 0
+    recovering: bool = False
+    recover: int = 0
+    """The send offset when the last loss was detected, as in NewReno."""
+    rto_ns: int = SYN_RETRY_NS
+    smoothed_ns: int = 0
+    deviation_ns: int = 0
+    timed: tuple[int, int] | None = None
+    """Byte whose acknowledgement ends a measured round trip, and when it was sent."""
+    deadline_ns: int | None = None
+    timer: bool = False
+    """Whether a timer event is scheduled."""
+    unanswered_ns: int = 0
+    """The time since which data has been in flight without a new acknowledgement."""
+    received: int = 0
+    """Contiguous bytes received."""
+    early: list[tuple[int, int]] = field(default_factory=list)
+    """Byte ranges received out of order, sorted."""
 
 
 class SegmentStreams(SimStreams):
@@ -136,10 +116,7 @@ class SegmentStreams(SimStreams):
 
     def _segment_arrives(self, to: int, frame: Frame) -> None:
         source, (connection, side, start, end) = frame[0], frame[4]
-        if not self._received(to, frame):
-            return
-        if not self._holds(to, source, connection):
-            self._reset(to, source, connection)
+        if not self._accepted(to, source, connection):
             return
         if not connection.open[1 - side]:
             self._begin(connection, 1 - side)  # The acknowledgement of the handshake was lost.
@@ -168,10 +145,7 @@ class SegmentStreams(SimStreams):
 
     def _acknowledgement_arrives(self, to: int, frame: Frame) -> None:
         source, (connection, side, acknowledged) = frame[0], frame[4]
-        if not self._received(to, frame):
-            return
-        if not self._holds(to, source, connection):
-            self._reset(to, source, connection)
+        if not self._accepted(to, source, connection):
             return
         half = self._half(connection, side)
         if acknowledged > half.unacknowledged:

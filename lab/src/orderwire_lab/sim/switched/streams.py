@@ -71,8 +71,6 @@ class SimStreams(ABC):
         self._ends: list[dict[int, SimConnection]] = [{} for _ in range(link.hosts)]
         self.opened = 0
         """Connections whose handshake was completed."""
-        self.broke = 0
-        """The number of `broken` notifications."""
 
     @abstractmethod
     def _transmit(
@@ -125,15 +123,23 @@ class SimStreams(ABC):
     def _holds(self, host: int, other: int, connection: SimConnection) -> bool:
         return self._ends[host].get(other) is connection
 
-    def _received(self, to: int, frame: Frame) -> bool:
+    def _received(self, to: int) -> bool:
         """Count an arriving frame; return False if the host is down and `silent`."""
         counts = self._link.counts[to]
         if self._link.is_silent(to):
             counts.dropped_while_down += 1
             return False
         counts.received += 1
-        counts.received_bytes += frame[1]
         return True
+
+    def _accepted(self, to: int, source: int, connection: SimConnection) -> bool:
+        """Count an arriving frame, and respond with a reset unless the host has its connection."""
+        if not self._received(to):
+            return False
+        held = self._holds(to, source, connection)
+        if not held:
+            self._reset(to, source, connection)
+        return held
 
     def _send_syn(self, connection: SimConnection, attempt: int) -> None:
         opener, other = connection.ends
@@ -149,7 +155,7 @@ class SimStreams(ABC):
 
     def _syn_arrives(self, to: int, frame: Frame) -> None:
         source, connection = frame[0], frame[4]
-        if not self._received(to, frame):
+        if not self._received(to):
             return
         if self._link.is_down(to) or connection.dead:
             self._reset(to, source, connection)
@@ -188,10 +194,7 @@ class SimStreams(ABC):
 
     def _syn_ack_arrives(self, to: int, frame: Frame) -> None:
         source, connection = frame[0], frame[4]
-        if not self._received(to, frame):
-            return
-        if not self._holds(to, source, connection):
-            self._reset(to, source, connection)
+        if not self._accepted(to, source, connection):
             return
         self._control(to, source, self._ack_arrives, connection)
         if not connection.open[0]:
@@ -200,11 +203,7 @@ class SimStreams(ABC):
 
     def _ack_arrives(self, to: int, frame: Frame) -> None:
         source, connection = frame[0], frame[4]
-        if not self._received(to, frame):
-            return
-        if not self._holds(to, source, connection):
-            self._reset(to, source, connection)
-        elif not connection.open[1]:
+        if self._accepted(to, source, connection) and not connection.open[1]:
             self._begin(connection, 1)
 
     def _begin(self, connection: SimConnection, side: int) -> None:
@@ -220,7 +219,7 @@ class SimStreams(ABC):
 
     def _reset_arrives(self, to: int, frame: Frame) -> None:
         source, connection = frame[0], frame[4]
-        if self._received(to, frame) and self._holds(to, source, connection):
+        if self._received(to) and self._holds(to, source, connection):
             self._break(to, source, connection)
 
     def _break(self, host: int, other: int, connection: SimConnection) -> None:
@@ -228,5 +227,4 @@ class SimStreams(ABC):
         assert self._report_broken is not None
         del self._ends[host][other]
         connection.dead = True
-        self.broke += 1
         self._report_broken(host, other)

@@ -178,10 +178,6 @@ class SerialChannel:
         """Whether no PDU is in flight and no timer is pending."""
         return not self._events
 
-    def waiting(self, process: ProcessId) -> int:
-        """Return how many PDUs wait in a sender's access queue."""
-        return len(self._queues.get(process, ()))
-
     # ------------------------------------------------------------------
 
     def _apply(self, process: ProcessId, effects: Effects) -> None:

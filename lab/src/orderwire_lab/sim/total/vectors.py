@@ -5,8 +5,8 @@ from 0 here.
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeAlias
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import msgspec
 
@@ -40,15 +40,14 @@ from orderwire.messaging.total.core.settings import Delivery, Stability, TotalSe
 from orderwire.messaging.total.core.tachikawa_st import TachikawaST
 from orderwire_lab.oracles.selective_total import Logs
 from orderwire_lab.sim.engine.vector_format import (
+    Checks,
     VectorError,
     check_keys,
+    equal,
     read,
     without_remarks,
 )
 from orderwire_lab.sim.total.formulas import repeated_share, sorted_share
-
-Checks: TypeAlias = Iterator[str | None]
-"""One per check: None, or why it failed."""
 
 KINDS = ("logs", "line", "sort", "script", "formula")
 ENTITIES_MAX = 64
@@ -60,11 +59,6 @@ _CONTROL: Mapping[str, type] = {"RST": Rst, "PAK": RstPak, "RACK": RstAck, "RTX"
 
 class _Form(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Base class of a vector's JSON objects."""
-
-
-def equal(what: str, found: Any, expected: Any) -> str | None:
-    """Return the outcome of one check."""
-    return None if found == expected else f"{what} is {found}, expected {expected}"
 
 
 def is_selective_total(raw: Mapping[str, Any]) -> bool:
