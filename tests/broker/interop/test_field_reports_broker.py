@@ -68,8 +68,9 @@ from orderwire.kafka.generated.produce import (
     TopicProduceData,
 )
 from orderwire_lab.chaos.cluster_process import ClusterProcess
-from orderwire_lab.chaos.faults import FAULTS
-from orderwire_lab.chaos.run import TOPIC, ChaosResult, ChaosSettings
+from orderwire_lab.chaos.faults import FAULTS, TOPIC
+from orderwire_lab.chaos.rounds import ChaosSettings
+from orderwire_lab.chaos.run import ChaosResult
 
 pytestmark = pytest.mark.network
 EVERY_MODE = pytest.mark.parametrize("mode", list(Mode), ids=lambda mode: mode.value)

@@ -16,7 +16,7 @@ from orderwire_lab.chaos.edge.plan import (
     VIEWER_FAULTS,
     WINDOW_FAULTS,
 )
-from orderwire_lab.chaos.pubsub.network import obstacle
+from orderwire_lab.chaos.network import obstacle
 
 pytestmark = [pytest.mark.serial, pytest.mark.network, pytest.mark.needs("mosquitto")]
 

@@ -9,10 +9,9 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from polling import DEADLINE_S
 
 from orderwire_lab.chaos.edge.proxy import Proxy
-from orderwire_lab.chaos.pubsub.journal import Journal, Journals
-from orderwire_lab.chaos.pubsub.network import HostNetwork, obstacle
-from orderwire_lab.chaos.pubsub.plan import SERVER
-from orderwire_lab.chaos.pubsub.servers import ChaosServers
+from orderwire_lab.chaos.journal import Journal, Journals
+from orderwire_lab.chaos.network import SERVER, HostNetwork, obstacle
+from orderwire_lab.chaos.servers import ChaosServers
 
 pytestmark = pytest.mark.network
 

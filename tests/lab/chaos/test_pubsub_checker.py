@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from orderwire_lab.chaos.journal import Journal, Journals
 from orderwire_lab.chaos.pubsub import checker
-from orderwire_lab.chaos.pubsub.journal import Journal, Journals
 from orderwire_lab.chaos.pubsub.local import KeptViews, is_shared, unix_peers
 from orderwire_lab.chaos.pubsub.plan import (
     DURABILITIES,
@@ -73,7 +73,7 @@ class Story:
 
     @property
     def broken(self):
-        return {each.rule for each in checker.check(checker.RoundHistory(self.events))}
+        return {rule for rule, _ in checker.check(checker.RoundHistory(self.events))}
 
 
 def parse(samples):

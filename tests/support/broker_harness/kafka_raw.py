@@ -2,7 +2,6 @@
 
 import socket
 import struct
-import time
 from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import Any
@@ -11,6 +10,7 @@ from polling import DEADLINE_S
 
 from orderwire.kafka.apis import API_BY_KEY
 from orderwire.kafka.error_codes import ErrorCode
+from orderwire_lab.chaos.waiting import attempts
 
 PASSES = frozenset(
     {
@@ -48,6 +48,25 @@ def produce_errors(response: Any) -> list[int]:
     return [part.error_code for topic in response.responses for part in topic.partition_responses]
 
 
+def encode_request(key: int, version: int, body: Any, client_id: str, correlation: int) -> bytes:
+    """Return a request's frame, with its length."""
+    api, name = API_BY_KEY[key], client_id.encode()
+    head = struct.pack(">hhih", key, version, correlation, len(name)) + name
+    if api.request_header_version(version) == 2:
+        head += b"\0"
+    data = head + api.encode_request(body, version)
+    return struct.pack(">i", len(data)) + data
+
+
+def decode_response(key: int, version: int, data: bytes | bytearray) -> Any:
+    """Decode a response's frame, without its length."""
+    api = API_BY_KEY[key]
+    at = 5 if api.response_header_version(version) else 4
+    body, end = api.decode_response(memoryview(data), at, version)
+    assert end == len(data), f"{len(data) - end} bytes behind the response"
+    return body
+
+
 class RawClient:
     """One connection, blocking, with a time limit on every read."""
 
@@ -58,14 +77,8 @@ class RawClient:
 
     def frame(self, key: int, version: int, body: Any, client_id: str = "raw") -> bytes:
         """Encode one request frame."""
-        api = API_BY_KEY[key]
         self._correlation += 1
-        name = client_id.encode()
-        head = struct.pack(">hhih", key, version, self._correlation, len(name)) + name
-        if api.request_header_version(version) == 2:
-            head += b"\0"
-        data = head + api.encode_request(body, version)
-        return struct.pack(">i", len(data)) + data
+        return encode_request(key, version, body, client_id, self._correlation)
 
     def send(self, data: bytes) -> None:
         self.socket.sendall(data)
@@ -82,14 +95,9 @@ class RawClient:
 
     def response(self, key: int, version: int) -> Any:
         """Read and decode the next response."""
-        api = API_BY_KEY[key]
-        size = int.from_bytes(self.exactly(4), "big")
-        data = memoryview(bytearray(self.exactly(size)))
+        data = self.exactly(int.from_bytes(self.exactly(4), "big"))
         self.last_correlation = int.from_bytes(data[:4], "big")
-        at = 5 if api.response_header_version(version) else 4
-        body, end = api.decode_response(data, at, version)
-        assert end == size, f"{size - end} bytes behind the response"
-        return body
+        return decode_response(key, version, bytearray(data))
 
     def call_api(self, key: int, version: int, body: Any) -> Any:
         """Send one request and return its response."""
@@ -103,12 +111,11 @@ class RawClient:
 
         After `DEADLINE_S` seconds the response is returned as it is.
         """
-        end = time.monotonic() + DEADLINE_S
-        while True:
+        for _ in attempts(DEADLINE_S, 0.05):
             response = self.call_api(key, version, body)
-            if PASSES.isdisjoint(errors(response)) or time.monotonic() > end:
-                return response
-            time.sleep(0.05)
+            if PASSES.isdisjoint(errors(response)):
+                break
+        return response
 
     def is_closed(self) -> bool:
         """Whether the broker closes the connection (waits for it)."""

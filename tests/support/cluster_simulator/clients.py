@@ -8,6 +8,7 @@ from collections import Counter, defaultdict
 from itertools import count
 
 import msgspec
+from broker_harness.kafka_raw import decode_response, encode_request
 from cluster_simulator.cluster import PORT
 
 from orderwire.audit.replicated.visibility import (
@@ -29,8 +30,7 @@ from orderwire.kafka.generated.produce import (
     TopicProduceData,
 )
 from orderwire_lab.chaos import workloads
-from orderwire_lab.chaos.moves import exchange
-from orderwire_lab.chaos.run import TOPIC
+from orderwire_lab.chaos.faults import TOPIC
 
 _APIS = {api.name: api for api in APIS}
 _TIMEOUT_S = 2
@@ -63,12 +63,20 @@ class Client:
                 if broker not in self._streams:
                     host = self.cluster.machines[broker].host
                     self._streams[broker] = await asyncio.open_connection(host, PORT)
-                return await exchange(*self._streams[broker], api.key, version, body, self.name)
+                return await self._exchange(*self._streams[broker], api.key, version, body)
         except OSError:
             self.timeouts += 1
             if broker in self._streams:
                 self._streams.pop(broker)[1].close()
             raise
+
+    async def _exchange(self, reader, writer, key, version, body):
+        writer.write(encode_request(key, version, body, self.name, 0))
+        try:
+            data = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
+        except EOFError:
+            raise ConnectionResetError("the broker closed the connection") from None
+        return decode_response(key, version, data)
 
     async def route(self, to):
         """The broker for ("group", id), ("transaction", id) or a partition; any for None."""

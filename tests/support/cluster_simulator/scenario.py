@@ -27,7 +27,7 @@ from orderwire.demo.evidence import partition_folder, segments
 from orderwire.demo.history import BrokerLife, histories
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire_lab.chaos.evidence import stored_records
-from orderwire_lab.chaos.run import TOPIC
+from orderwire_lab.chaos.faults import TOPIC
 from orderwire_lab.chaos.status import is_healthy, is_quiescent
 from orderwire_lab.chaos.workloads import COMPACTED, CONFIGS, PARTITIONS, TRANSACTIONAL
 

@@ -13,13 +13,13 @@ import logging
 import re
 import threading
 import time
-from collections.abc import Callable
 from random import Random
 from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from orderwire.demo.history import NOT_TOLD, Moved, ProducedMessage
+from orderwire_lab.chaos.journal import LogListener
 
 PADDING = 60
 """Bytes of padding after each message's name."""
@@ -31,6 +31,17 @@ CLIENT_SETTINGS: dict[str, Any] = {
     "topic.metadata.refresh.interval.ms": 5_000,
     "socket.timeout.ms": 5_000,
 }
+PRODUCER_SETTINGS = CLIENT_SETTINGS | {
+    "linger.ms": 1,
+    "retry.backoff.ms": 20,
+    "retry.backoff.max.ms": 200,
+}
+CONSUMER_SETTINGS = CLIENT_SETTINGS | {
+    "enable.auto.commit": False,
+    "auto.offset.reset": "error",
+    "fetch.wait.max.ms": 100,
+    "fetch.error.backoff.ms": 50,
+}
 _SENT_AGAIN = "encountered error: Local: Broker handle destroyed"
 _SENT_TO = re.compile(r"/(\d+): \S+ \[\d+\]: Produce MessageSet")
 """Patterns in librdkafka's log: a resend, and the broker that a message was sent to."""
@@ -38,7 +49,19 @@ _BURST_MAX = 4
 _CONSUMED_MAX = 500
 
 
-class Producing(threading.Thread):
+class _Client(threading.Thread):
+    def __init__(self, name: str, bootstrap: str, topic: str) -> None:
+        super().__init__(name=name, daemon=True)
+        self._servers = bootstrap
+        self._topic = topic
+        self._stopping = threading.Event()
+
+    def stop(self) -> None:
+        """Ask the thread to stop."""
+        self._stopping.set()
+
+
+class Producing(_Client):
     """A producer thread. It runs until `stop`, then waits for its outstanding acknowledgements."""
 
     def __init__(
@@ -53,36 +76,26 @@ class Producing(threading.Thread):
         idempotent: bool,
         pause_s: float,
     ) -> None:
-        super().__init__(name=name, daemon=True)
+        super().__init__(name, bootstrap, topic)
         self.sent: list[ProducedMessage] = []
-        self.failures: list[str] = []
-        """Errors raised by the client itself. Each one causes a new client to be created."""
-        self._servers = bootstrap
-        self._topic = topic
         self._partitions = partitions
         self._draw = draw
         self._acks = acks
         self._idempotent = idempotent
         self._pause_s = pause_s
-        self._stopping = threading.Event()
         self._incarnation = 0
         self._fresh: dict[int, int] = {}
         """By partition, how many times a new session has begun."""
         self._brokers: dict[int, str] = {}
         """By partition, the broker that the last message was sent to."""
 
-    def stop(self) -> None:
-        """Ask the thread to stop."""
-        self._stopping.set()
-
     def run(self) -> None:
-        """Produce."""
+        """Produce. A client that raises an error is replaced."""
         producer = self._connect()
         while not self._stopping.is_set():
             try:
                 self._send_some(producer)
-            except (KafkaException, BufferError) as error:
-                self.failures.append(str(error))
+            except (KafkaException, BufferError):
                 self._settle(producer)
                 producer = self._connect()
             self._stopping.wait(self._pause_s * self._draw.uniform(0.2, 1.8))
@@ -94,12 +107,9 @@ class Producing(threading.Thread):
             "bootstrap.servers": self._servers,
             "client.id": f"{self.name}-{self._incarnation}",
             "acks": self._acks,
-            "linger.ms": 1,
-            "retry.backoff.ms": 20,
-            "retry.backoff.max.ms": 200,
             "message.timeout.ms": 120_000 if self._idempotent else 5_000,
             "request.timeout.ms": 3_000,
-            **CLIENT_SETTINGS,
+            **PRODUCER_SETTINGS,
         }
         if self._idempotent:
             settings["enable.idempotence"] = True
@@ -111,7 +121,7 @@ class Producing(threading.Thread):
             "debug": "msg",
         }
         log = logging.Logger(self.name)
-        log.addHandler(_Listening(self._on_log_line))
+        log.addHandler(LogListener(self._on_log_line))  # It is called while the client is polled.
         return Producer(settings, logger=log)
 
     def _on_log_line(self, line: str) -> None:
@@ -169,54 +179,22 @@ class Producing(threading.Thread):
             producer.flush(1)
 
 
-class _Listening(logging.Handler):
-    """Forwards librdkafka's log lines, which are emitted while the client is polled."""
-
-    def __init__(self, told: Callable[[str], None]) -> None:
-        super().__init__()
-        self._on_log_line = told
-
-    def emit(self, record: logging.LogRecord) -> None:
-        """Pass one line to the callback."""
-        self._on_log_line(record.getMessage())
-
-
-class Consuming(threading.Thread):
+class Consuming(_Client):
     """One consumer that reads all partitions from their start, without a group."""
 
     def __init__(self, name: str, bootstrap: str, topic: str, partitions: int) -> None:
-        super().__init__(name=name, daemon=True)
+        super().__init__(name, bootstrap, topic)
         self.moved: list[Moved] = []
         self.errors: list[str] = []
         self.positions = dict.fromkeys(range(partitions), 0)
-        self._servers = bootstrap
-        self._topic = topic
-        self._stopping = threading.Event()
-
-    def stop(self) -> None:
-        """Ask the thread to stop."""
-        self._stopping.set()
 
     def run(self) -> None:
         """Consume."""
-        consumer = Consumer(
-            {
-                "bootstrap.servers": self._servers,
-                "client.id": self.name,
-                "group.id": self.name,
-                "enable.auto.commit": False,
-                "auto.offset.reset": "error",
-                "fetch.wait.max.ms": 100,
-                "fetch.error.backoff.ms": 50,
-                **CLIENT_SETTINGS,
-            }
-        )
-        consumer.assign([TopicPartition(self._topic, each, 0) for each in self.positions])
-        try:
+        own = {"bootstrap.servers": self._servers, "client.id": self.name, "group.id": self.name}
+        with contextlib.closing(Consumer(CONSUMER_SETTINGS | own)) as consumer:
+            consumer.assign([TopicPartition(self._topic, each, 0) for each in self.positions])
             while not self._stopping.is_set():
                 self._take(consumer.consume(_CONSUMED_MAX, 0.1))
-        finally:
-            consumer.close()
 
     def _take(self, messages: list[Any]) -> None:
         taken: dict[int, list[tuple[int, str]]] = {}

@@ -15,10 +15,7 @@ from pathlib import Path
 from orderwire.base import LocalProtocolError
 from orderwire.broker.coordination.layout import REPLICAS_MAX
 from orderwire.broker.replication.settings import Mode
-from orderwire.net.zookeeper.server import (
-    ManagedZookeeper,
-    managed_zookeeper,
-)
+from orderwire.net.zookeeper.server import ManagedZookeeper, managed_zookeeper
 from orderwire.server.broker import BrokerDidNotStart, BrokerProcess
 from orderwire.server.local_cluster import await_peers, internal_tls
 
@@ -35,11 +32,11 @@ class ClusterProcess:
         each: Sequence[Sequence[str]] = (),
     ) -> None:
         self.zookeeper = zookeeper
-        """Address of the ensemble."""
+        """Address of the ensemble; empty for a standalone broker."""
         self.server = server
         """The managed ZooKeeper server, if there is one."""
         self.brokers: list[BrokerProcess] = []
-        self._folder = folder
+        self.folder = folder
         self._options = options
         self._each = each
 
@@ -81,7 +78,7 @@ class ClusterProcess:
                 existing = [n for n in range(replicas) if any(folder.glob(f"broker-{n}/topics/*"))]
                 started: dict[int, Future[BrokerProcess]] = {}
                 for group in existing, [n for n in range(replicas) if n not in existing]:
-                    started |= {n: starters.submit(cluster._start, n, addresses[n]) for n in group}
+                    started |= {n: starters.submit(cluster.launch, n, addresses[n]) for n in group}
                     results = [started[n] for n in sorted(started)]
                     cluster.brokers = [one.result() for one in results if not one.exception()]
                     for one in results:
@@ -100,11 +97,16 @@ class ClusterProcess:
             raise
         return cluster
 
-    def _start(self, index: int, listen: str) -> BrokerProcess:
+    def data(self, index: int) -> Path:
+        """Return a broker's data directory."""
+        return self.folder / f"broker-{index}"
+
+    def launch(self, index: int, listen: str = "127.0.0.1:0") -> BrokerProcess:
+        """Start one broker and wait until it listens. Raises BrokerDidNotStart."""
         return BrokerProcess.start(
-            self._folder / f"broker-{index}",
+            self.data(index),
             f"--node-id={index}",
-            f"--zookeeper={self.zookeeper}",
+            *([f"--zookeeper={self.zookeeper}"] if self.zookeeper else []),
             *self._options,
             *(self._each[index] if self._each else ()),
             listen=listen,
@@ -126,7 +128,7 @@ class ClusterProcess:
         before = self.brokers[index]
         if before.is_running:
             raise LocalProtocolError(f"broker {index} is running")
-        self.brokers[index] = self._start(index, before.address)
+        self.brokers[index] = self.launch(index, before.address)
 
     def freeze(self, index: int) -> None:
         """Suspend a broker with SIGSTOP."""

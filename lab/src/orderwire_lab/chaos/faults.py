@@ -3,50 +3,59 @@
 import contextlib
 import resource
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from random import Random
 from typing import TypeAlias, get_args
 
-import msgspec
-
-from orderwire.demo.evidence import partition_folder, segments
+from orderwire.base import stream
+from orderwire.demo.evidence import folder_name, partition_folder, segments
 from orderwire.net.zookeeper.server import ManagedZookeeper
 from orderwire.trace.kafka_batches import batches_of
 from orderwire_lab.chaos.disks.deployment import DiskCluster
 from orderwire_lab.chaos.disks.files import Kind, Scope, flip_bit
 from orderwire_lab.chaos.disks.rounds import TRACED, DiskRounds
-from orderwire_lab.chaos.disks.syscalls import (
-    strace_obstacle,
-    tampering,
-)
+from orderwire_lab.chaos.disks.syscalls import strace_obstacle, tampering
 from orderwire_lab.chaos.metadata_loss import back_up, recover_once_stopped, replace_data
 from orderwire_lab.chaos.moves import Moves
 from orderwire_lab.chaos.processes import suspended
+from orderwire_lab.chaos.rounds import ChaosSettings
 from orderwire_lab.chaos.wires import ZOOKEEPER, Wire, Wires, wire
 
+TOPIC = "chaos"
+_COORDINATED = ("__consumer_offsets", "__transaction_state")
 SLOW_SYNC_US = 150_000
 """The delay that a slow disk adds to each fdatasync."""
 _HEADROOM_BYTES = 1_500
 """On a full disk, files can grow this far beyond the size of the topic's largest file."""
 
 
-class Target(msgspec.Struct, frozen=True):
-    """The cluster and its state at the start of a fault."""
+class Target:
+    """The cluster of a run, and its state at the start of a fault."""
 
-    cluster: DiskCluster
-    zookeeper: ManagedZookeeper
-    wires: Wires
-    topic_id: str
-    originals: Mapping[int, int]
-    """The leader of each partition."""
-    high_watermarks: Mapping[int, int]
-    session_s: float
-    draw: Random
-    moves: Moves
-    coordinators: Sequence[int]
-    """Leaders of the internal partitions that hold groups or transactions."""
-    disks: DiskRounds
+    def __init__(
+        self,
+        cluster: DiskCluster,
+        zookeeper: ManagedZookeeper,
+        wires: Wires,
+        settings: ChaosSettings,
+    ) -> None:
+        self.cluster = cluster
+        self.zookeeper = zookeeper
+        self.wires = wires
+        self.session_s = settings.session_ms / 1_000
+        self.draw = stream(settings.seed, "chaos/faults")
+        self.moves = Moves(cluster.processes, cluster.status, self.draw)
+        self.disks = DiskRounds(cluster, settings.seed)
+        self.topic_id = folder_name(cluster.describe(TOPIC).topic_id)
+        self._partitions = range(settings.partitions)
+        self.originals: dict[int, int] = {}
+        """The leader of each partition."""
+
+    def survey(self) -> None:
+        """Wait for full ISRs, and note the leaders."""
+        status = self.cluster.status
+        status.wait()
+        self.originals = {at: status.newest((TOPIC, at))["original"] for at in self._partitions}
 
     @property
     def brokers(self) -> list[int]:
@@ -64,10 +73,8 @@ class Target(msgspec.Struct, frozen=True):
 
     def data(self, broker: int) -> list[Path]:
         """The folders of the topic's partitions at a broker."""
-        return [
-            partition_folder(self.cluster.data(broker), self.topic_id, each)
-            for each in sorted(self.originals)
-        ]
+        data = self.cluster.processes.data(broker)
+        return [partition_folder(data, self.topic_id, each) for each in self._partitions]
 
 
 Fault: TypeAlias = Callable[[Target], list[int]]
@@ -114,7 +121,12 @@ def kill_secondary(target: Target) -> list[int]:
 
 def kill_coordinator(target: Target) -> list[int]:
     """`kill -9` of a group or transaction coordinator, or of any leader if there is none."""
-    return _crash(target, target.draw.choice(target.coordinators or [target.some_original()]))
+    status = target.cluster.status
+    newest = map(status.newest, sorted(status.partitions))
+    used = [
+        one["original"] for one in newest if one["topic"] in _COORDINATED and one["high_watermark"]
+    ]
+    return _crash(target, target.draw.choice(used or [target.some_original()]))
 
 
 def kill_all(target: Target) -> list[int]:
@@ -214,7 +226,7 @@ def zookeeper_restored(target: Target) -> list[int]:
 
 def _lose_metadata(target: Target, backup: Path | None) -> None:
     replace_data(target.zookeeper, backup)
-    recover_once_stopped(target.cluster, target.zookeeper.address)
+    recover_once_stopped(target.cluster.processes)
     target.cluster.restart(target.draw.sample(target.brokers, len(target.brokers)))
 
 
@@ -260,10 +272,12 @@ def flipped_bit(target: Target) -> list[int]:
     broker = target.draw.choice(target.brokers)
     gone = _kill(target, broker)
     places: list[tuple[Path, int, int]] = []
-    for partition, folder in zip(sorted(target.originals), target.data(broker), strict=True):
+    for partition, folder in enumerate(target.data(broker)):
+        replicas = target.cluster.status.partitions[TOPIC, partition].values()
+        committed = min(one["high_watermark"] for one in replicas)
         for path in segments(folder):
             for start, end, batch, _ in batches_of(path.read_bytes()):
-                if batch.last < target.high_watermarks.get(partition, 0):
+                if batch.last < committed:
                     places.append((path, start, end))
     if places:
         path, start, end = target.draw.choice(places)
@@ -394,8 +408,3 @@ def obstacle(name: str) -> str | None:
     if name == "full-disk" and not hasattr(resource, "prlimit"):
         return "it needs prlimit, which only Linux has"
     return None
-
-
-def drawn(draw: Random, names: Sequence[str]) -> str:
-    """Choose a random fault by weight."""
-    return draw.choices(names, [FAULTS[each][1] for each in names])[0]

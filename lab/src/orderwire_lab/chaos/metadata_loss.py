@@ -9,8 +9,9 @@ from orderwire.broker.cluster.recovery_files import StoppedDirectory
 from orderwire.net.zookeeper.client import ZookeeperClient
 from orderwire.net.zookeeper.folder import READ_AT_ONCE
 from orderwire.net.zookeeper.server import ManagedZookeeper
-from orderwire_lab.chaos.disks.deployment import DiskDeployment
-from orderwire_lab.chaos.waiting import ChaosFailed, block_until
+from orderwire_lab.chaos.cluster_process import ClusterProcess
+from orderwire_lab.chaos.errors import ChaosFailed
+from orderwire_lab.chaos.waiting import block_until
 
 STOP_SECONDS_MAX = 60.0
 _DATA = "version-2"
@@ -49,7 +50,7 @@ async def _advance(address: str, target: int) -> int:
         return zxid
 
 
-def recover_once_stopped(cluster: DiskDeployment, zookeeper: str) -> None:
+def recover_once_stopped(cluster: ClusterProcess) -> None:
     """Wait for a broker to stop by itself, stop the rest, and rebuild the metadata."""
     if not block_until(lambda: not all(b.is_running for b in cluster.brokers), STOP_SECONDS_MAX):
         raise ChaosFailed(f"no broker stopped within {STOP_SECONDS_MAX:g} s of the data loss")
@@ -59,7 +60,7 @@ def recover_once_stopped(cluster: DiskDeployment, zookeeper: str) -> None:
     directories = [StoppedDirectory(cluster.data(i), i, count) for i in range(count)]
 
     async def rebuild() -> None:
-        async with ZookeeperClient(zookeeper) as client:
+        async with ZookeeperClient(cluster.zookeeper) as client:
             await recover(client, directories)
 
     asyncio.run(rebuild())

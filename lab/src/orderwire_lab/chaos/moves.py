@@ -1,17 +1,13 @@
 """Reassigns partitions through the Kafka protocol, and checks where they end up."""
 
-import asyncio
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from random import Random
-from struct import pack
-from typing import Any
-
-import msgspec
 
 from orderwire.demo.history import ProducedMessage
-from orderwire.kafka.apis import API_BY_KEY, ApiKey
+from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.clients.connection import KafkaConnection, KafkaRequestError
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated.alter_partition_reassignments import (
     AlterPartitionReassignmentsRequest,
@@ -20,8 +16,9 @@ from orderwire.kafka.generated.alter_partition_reassignments import (
 )
 from orderwire.net.addresses import split_address
 from orderwire_lab.chaos.cluster_process import ClusterProcess
+from orderwire_lab.chaos.errors import ChaosFailed
 from orderwire_lab.chaos.status import HEAL_SECONDS_MAX, ClusterStatus, Place
-from orderwire_lab.chaos.waiting import ChaosFailed
+from orderwire_lab.chaos.waiting import attempts
 
 Plan = Mapping[Place, Sequence[int]]
 _REQUEST_S = 10.0
@@ -91,58 +88,30 @@ class Moves:
     def start(self, plan: Mapping[Place, Sequence[int] | None]) -> None:
         """Submit a plan, in which None cancels a move. Raises ChaosFailed."""
         pending = dict(plan)
-        end = time.monotonic() + HEAL_SECONDS_MAX
-        while pending:
+        for _ in attempts(HEAL_SECONDS_MAX, _RETRY_S):
             address = self._rng.choice(self._cluster.brokers).address
             try:
-                errors = asyncio.run(asyncio.wait_for(_alter(address, pending), _REQUEST_S))
-            except OSError as error:
+                errors = _alter(address, pending)
+            except (OSError, KafkaRequestError) as error:
                 errors = dict.fromkeys(pending, repr(error))
+            if not errors:
+                return
             pending = {place: pending[place] for place in errors}
-            if errors and time.monotonic() > end:
-                raise ChaosFailed(f"reassignment to {pending} was refused: {errors}")
-            time.sleep(_RETRY_S if errors else 0)
+        raise ChaosFailed(f"reassignment to {pending} was refused: {errors}")
 
 
-async def _alter(address: str, plan: Mapping[Place, Sequence[int] | None]) -> dict[Place, str]:
+def _alter(address: str, plan: Mapping[Place, Sequence[int] | None]) -> dict[Place, str]:
     """Return the errors. A cancellation that comes too late is not one."""
     topics = [
         ReassignableTopic(topic, [ReassignablePartition(partition, replicas)])
         for (topic, partition), replicas in plan.items()
     ]
     request = AlterPartitionReassignmentsRequest(topics=topics)
-    reader, writer = await asyncio.open_connection(*split_address(address))
-    with closing(writer):
-        response = await exchange(reader, writer, ApiKey.ALTER_PARTITION_REASSIGNMENTS, 0, request)
-    if response.error_code:
-        return dict.fromkeys(plan, response.error_message)
+    with closing(KafkaConnection({}, *split_address(address), _REQUEST_S)) as connection:
+        response = connection.request(ApiKey.ALTER_PARTITION_REASSIGNMENTS, 0, request)
     return {
         (topic.name, each.partition_index): each.error_message
         for topic in response.responses
         for each in topic.partitions
         if each.error_code not in (ErrorCode.NONE, ErrorCode.NO_REASSIGNMENT_IN_PROGRESS)
     }
-
-
-async def exchange(
-    reader: asyncio.StreamReader,
-    writer: asyncio.StreamWriter,
-    key: int,
-    version: int,
-    body: msgspec.Struct,
-    client_id: str = "chaos",
-) -> Any:
-    """Send one Kafka request and return its response. Raises OSError."""
-    api, name = API_BY_KEY[key], client_id.encode()
-    tags = bytes(api.request_header_version(version) - 1)
-    frame = (
-        pack(">hhih", key, version, 0, len(name)) + name + tags + api.encode_request(body, version)
-    )
-    writer.write(pack(">i", len(frame)) + frame)
-    try:
-        data = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
-    except EOFError:
-        raise ConnectionResetError("the broker closed the connection") from None
-    return api.decode_response(memoryview(data), 4 + api.response_header_version(version), version)[
-        0
-    ]

@@ -3,6 +3,7 @@
 import os
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -11,6 +12,11 @@ import psutil
 
 from orderwire.net.child_process import kill_group, reap
 from orderwire_lab.chaos.waiting import until
+
+
+def module_command(module: str, *arguments: str) -> list[str]:
+    """Return the command that runs a module of this package."""
+    return [sys.executable, "-P", "-m", f"{__package__}.{module}", *arguments]
 
 
 def send_signal(number: int, *pids: int) -> None:
@@ -32,7 +38,7 @@ def suspended(*pids: int) -> Iterator[None]:
 
 async def exited(process: subprocess.Popen[Any], seconds: float) -> bool:
     """Return whether a child exits in time."""
-    return await until(lambda: process.poll() is not None, seconds)
+    return bool(await until(lambda: process.poll() is not None, seconds))
 
 
 def destroy(process: subprocess.Popen[Any]) -> int:

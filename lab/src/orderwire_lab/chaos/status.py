@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 from orderwire.broker.cluster.status import ask_status
 from orderwire.demo.history import WatermarkSample
 from orderwire_lab.chaos.cluster_process import ClusterProcess
-from orderwire_lab.chaos.waiting import ChaosFailed
+from orderwire_lab.chaos.errors import ChaosFailed
 from orderwire_lab.chaos.wires import Wires
 from orderwire_lab.chaos.workloads import COMPACTED
 

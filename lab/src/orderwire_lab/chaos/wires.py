@@ -10,10 +10,8 @@ In a chaos run, each broker advertises the address of its proxy to the others.
 import asyncio
 import contextlib
 import threading
-from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
-from functools import partial
-from typing import TypeAlias
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, TypeAlias, TypeVar
 
 from orderwire.base.errors import RemoteProtocolError
 from orderwire.broker.cluster.frames import LENGTH_BYTES, read_hello
@@ -24,6 +22,7 @@ ZOOKEEPER = -2
 """The other end of a wire to ZooKeeper."""
 _PIECE_BYTES = 1 << 16
 _BACKLOG = 1_024
+_T = TypeVar("_T")
 Wire: TypeAlias = tuple[int, int] | str
 """Both ends, ascending, or a name."""
 Observer: TypeAlias = Callable[[bytes, bool], Awaitable[None]]
@@ -74,33 +73,33 @@ class Wires:
     def stall(self, *wires: Wire) -> None:
         """Hold back all traffic on these wires."""
 
-        def work() -> None:
+        async def work() -> None:
             for each in wires:
                 self._gate(each).clear()
 
-        self._call(work)
+        self._call(work())
 
     def cut(self, *wires: Wire) -> None:
         """Abort the connections on these wires, and reject new ones."""
 
-        def work() -> None:
+        async def work() -> None:
             for each in wires:
                 self._cut.add(each)
                 self._gate(each).set()
                 for writer in list(self._live.get(each, ())):
                     writer.transport.abort()
 
-        self._call(work)
+        self._call(work())
 
     def heal(self) -> None:
         """Restore all stalled and cut wires."""
 
-        def work() -> None:
+        async def work() -> None:
             self._cut.clear()
             for gate in self._open.values():
                 gate.set()
 
-        self._call(work)
+        self._call(work())
 
     def close(self) -> None:
         """Close all listeners and connections, and stop the thread."""
@@ -113,7 +112,7 @@ class Wires:
             await asyncio.gather(*self._tasks, return_exceptions=True)
             await turns()
 
-        asyncio.run_coroutine_threadsafe(work(), self._loop).result(10)
+        self._call(work())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
@@ -125,15 +124,8 @@ class Wires:
             gate.set()
         return gate
 
-    def _call(self, work: Callable[[], object]) -> None:
-        done: Future[None] = Future()
-
-        def call() -> None:
-            work()
-            done.set_result(None)
-
-        self._loop.call_soon_threadsafe(call)
-        done.result(10)
+    def _call(self, work: Coroutine[Any, Any, _T]) -> _T:
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(10)
 
     def _serve(self, door: "_ProxyListener") -> str:
         async def begin() -> str:
@@ -153,7 +145,7 @@ class Wires:
                     door.own_port = int(door.server.sockets[0].getsockname()[1])
             return f"127.0.0.1:{door.own_port}"
 
-        return asyncio.run_coroutine_threadsafe(begin(), self._loop).result(10)
+        return self._call(begin())
 
     async def _carry(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, door: "_ProxyListener"
@@ -177,12 +169,8 @@ class Wires:
             await door.observe(first, is_request=True)
             out.write(first)
             ways = [
-                asyncio.create_task(
-                    _pump(reader, out, gate, partial(door.observe, is_request=True))
-                ),
-                asyncio.create_task(
-                    _pump(back, writer, gate, partial(door.observe, is_request=False))
-                ),
+                asyncio.create_task(_pump(reader, out, gate, door, is_request=True)),
+                asyncio.create_task(_pump(back, writer, gate, door, is_request=False)),
             ]
             try:
                 await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
@@ -254,13 +242,15 @@ async def _pump(
     reader: asyncio.StreamReader,
     writer: asyncio.StreamWriter,
     gate: asyncio.Event,
-    observe: Callable[[bytes], Awaitable[None]],
+    door: _ProxyListener,
+    *,
+    is_request: bool,
 ) -> None:
     # With an empty buffer after each `drain`, the final `abort` cuts off no response.
     writer.transport.set_write_buffer_limits(0)
     with contextlib.suppress(OSError):
         while data := await reader.read(_PIECE_BYTES):
-            await observe(data)
+            await door.observe(data, is_request=is_request)
             await gate.wait()
             writer.write(data)
             await writer.drain()

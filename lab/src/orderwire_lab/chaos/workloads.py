@@ -11,12 +11,12 @@ these conclusions from that order and from the replicas' files:
 - A replica's newest record of a key is a value, and a later tombstone is missing: I14 is violated.
 """
 
-import contextlib
 import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from functools import partial
 from itertools import chain, count
 from queue import Empty, SimpleQueue
@@ -37,7 +37,8 @@ from orderwire.trace.replication_events import (
     TransactionStep,
     VisibilityEvent,
 )
-from orderwire_lab.chaos.clients import CLIENT_SETTINGS
+from orderwire_lab.chaos.clients import CONSUMER_SETTINGS, PRODUCER_SETTINGS
+from orderwire_lab.chaos.rounds import weighted
 
 COMPACTED = "chaos-compacted"
 TRANSACTIONAL = "chaos-transactional"
@@ -92,7 +93,7 @@ class Workloads:
         self.history: list[VisibilityEvent] = []
         self.errors: list[str] = []
         self.endings: Counter[str] = Counter()
-        self._config = {"bootstrap.servers": bootstrap, **CLIENT_SETTINGS}
+        self._config = {"bootstrap.servers": bootstrap}
         self._lock = threading.Lock()
         self._names = count()
         self._stopping = threading.Event()
@@ -151,23 +152,13 @@ class Workloads:
                 time.sleep(0.1)
 
     def _producer(self, name: str, settings: Mapping[str, Any]) -> Producer:
-        quick = {"linger.ms": 1, "retry.backoff.ms": 20, "retry.backoff.max.ms": 200}
         muted = logging.Logger(name, logging.CRITICAL + 1)  # librdkafka logs fencing at any level.
-        return Producer({**self._config, "client.id": name, **quick, **settings}, logger=muted)
+        own = {**self._config, "client.id": name, **settings}
+        return Producer(PRODUCER_SETTINGS | own, logger=muted)
 
-    @contextlib.contextmanager
-    def _consumer(self, name: str, isolation: str = "read_committed") -> Iterator[Consumer]:
-        settings = {
-            "group.id": name,
-            "isolation.level": isolation,
-            "enable.auto.commit": False,
-            "enable.partition.eof": True,
-            "auto.offset.reset": "error",
-            "fetch.wait.max.ms": 100,
-            "fetch.error.backoff.ms": 50,
-        }
-        with contextlib.closing(Consumer(self._config | settings)) as consumer:
-            yield consumer
+    def _consumer(self, name: str, isolation: str = "read_committed") -> closing[Consumer]:
+        own = {"group.id": name, "isolation.level": isolation, "enable.partition.eof": True}
+        return closing(Consumer(CONSUMER_SETTINGS | self._config | own))
 
     def _send(
         self, producer: Producer, records: list[tuple[str, int, str, bool]], transaction: str = ""
@@ -205,7 +196,7 @@ class Workloads:
             settings = {"enable.idempotence": True, "request.timeout.ms": 3_000}
             codec = rng.choice(("none", "lz4", "zstd"))
             producer = self._producer(name, settings | {"compression.type": codec})
-            with contextlib.suppress(KafkaException):
+            with suppress(KafkaException):
                 for _ in range(100):
                     burst = [(COMPACTED, *keys.choose()) for _ in range(rng.randint(1, 5))]
                     if not (self._send(producer, burst) and self._pause(rng)):
@@ -226,7 +217,7 @@ class Workloads:
 
     def _transact(self, name: str, rng: Random, first: Sequence[str]) -> None:
         keys = Keys(name, rng)
-        later = iter(lambda: rng.choices(list(ENDINGS), list(ENDINGS.values()))[0], None)
+        later = iter(lambda: weighted(rng, ENDINGS), None)
         producer = self._initialised(name)
         with self._consumer(name) as consumer:
             for number, ending in enumerate(chain(first, later), 1):
@@ -269,7 +260,7 @@ class Workloads:
         if ending != "fenced":
             return producer
         successor = self._initialised(name)
-        with contextlib.suppress(KafkaException):
+        with suppress(KafkaException):
             if next(self._names) % 2:
                 self._send(producer, [(TRANSACTIONAL, 0, "", False)], transaction)
             producer.commit_transaction(_CALL_S)

@@ -6,9 +6,8 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import ExitStack
-from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -29,14 +28,15 @@ from orderwire.trace.replication_events import Event
 from orderwire_lab.chaos.disks import run as disks
 from orderwire_lab.chaos.edge import plan as edge_plan
 from orderwire_lab.chaos.edge import run as edge
-from orderwire_lab.chaos.faults import FAULTS
+from orderwire_lab.chaos.faults import FAULTS, TOPIC
 from orderwire_lab.chaos.pubsub import plan
 from orderwire_lab.chaos.pubsub import run as pubsub
 from orderwire_lab.chaos.pubsub.checker import RULES
-from orderwire_lab.chaos.rounds import Result, Settings
-from orderwire_lab.chaos.run import TOPIC, ChaosResult, ChaosRun, ChaosSettings
+from orderwire_lab.chaos.rounds import ChaosSettings, RoundResult, Run
+from orderwire_lab.chaos.run import ChaosResult, ChaosRun
 
 HISTORY = "history.parquet"
+_STANDALONE = "standalone"
 _SHOWN_PER_ROUND = 10
 _OWN_OPTIONS = {
     "broker": "mode partitions session_ms compaction transactions pause_ms history engine master"
@@ -50,6 +50,11 @@ _FAULTS = {
     "pubsub": plan.FAULTS,
     "edge": edge_plan.FAULTS,
     "disks": tuple(disks.FAULTS),
+}
+_CHECKING_EACH_ROUND = {
+    "pubsub": (pubsub.play, tuple(RULES)),
+    "edge": (edge.play, edge.RULES),
+    "disks": (disks.play, disks.RULES),
 }
 
 
@@ -92,7 +97,7 @@ _FAULTS = {
     "--mode",
     default=Mode.ACTIVE_ACTIVE.value,
     show_default=True,
-    type=click.Choice([*(mode.value for mode in Mode), disks.STANDALONE]),
+    type=click.Choice([*(mode.value for mode in Mode), _STANDALONE]),
     help="Replication mode to test. Only the disks workload takes standalone.",
 )
 @click.option(
@@ -168,25 +173,16 @@ _FAULTS = {
 @click.option("--master", default="local[2]", show_default=True, help="Spark master URL.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def command(
+    workload: str,
     mode: str,
-    rounds: int,
-    seed: int,
-    partitions: int,
-    session_ms: int,
     fault: tuple[str, ...],
+    transactions: bool | None,
     seconds: float,
     data: Path | None,
-    history: bool,
     engine: str,
     master: str,
     as_json: bool,
-    compaction: bool,
-    transactions: bool | None,
-    pause_ms: int,
-    workload: str,
-    encryption: str,
-    first_round: int,
-    parallel: int,
+    **options: Any,
 ) -> None:
     """Inject random faults into a cluster and audit the result.
 
@@ -210,41 +206,19 @@ def command(
     Exit status: 0 if valid, 1 otherwise.
     """
     _check_options(workload, fault, data)
-    if workload != "broker":
-        options = {"rounds": rounds, "first_round": first_round, "seed": seed}
-        chosen = Settings(
-            **options,
-            faults=tuple(each for each in _FAULTS[workload] if each in fault or not fault),
-            encryption=encryption,
-            seconds_max=seconds,
-        )
-        rules: Sequence[str]
-        if workload == "edge":
-            rules, run = edge.RULES, partial(edge.run, chosen, parallel=parallel)
-        elif workload == "disks":
-            rules, run = disks.RULES, partial(disks.run, chosen, mode=mode, session_ms=session_ms)
-        else:
-            rules, run = tuple(RULES), partial(pubsub.run, chosen)
-        _run_rounds(run, rules, data, as_json=as_json)
-        return
-    if mode == disks.STANDALONE:
+    if workload == "broker" and mode == _STANDALONE:
         raise click.UsageError("--mode standalone needs --workload disks")
     if transactions and Mode(mode) is not Mode.ACTIVE_STANDBY:
         raise click.UsageError(f"{mode} has no transactions; use --mode active-standby")
+    if workload != "broker" or not fault:
+        fault = tuple(each for each in _FAULTS[workload] if each in fault or not fault)
+    options |= {"is_standalone": True} if mode == _STANDALONE else {"mode": Mode(mode)}
     settings = ChaosSettings(
-        mode=Mode(mode),
-        rounds=rounds,
-        seed=seed,
-        partitions=partitions,
-        session_ms=session_ms,
-        faults=fault or tuple(FAULTS),
-        seconds_max=seconds,
-        history=history,
-        compaction=compaction,
-        transactions=transactions is not False,
-        pause_ms=pause_ms,
-        first_round=first_round,
+        faults=fault, seconds_max=seconds, transactions=transactions is not False, **options
     )
+    if workload != "broker":
+        _run_rounds(workload, settings, data, as_json=as_json)
+        return
     with ExitStack() as stack:
         folder = data
         if folder is None:
@@ -256,7 +230,7 @@ def command(
         except (OrderwireError, OSError) as error:
             raise click.ClickException(str(error)) from error
         lasted_s = time.monotonic() - began
-        run_id = f"chaos/{mode}/{seed}"
+        run_id = f"chaos/{mode}/{settings.seed}"
         path = folder / HISTORY
         told_of = result.histories if result.written is None else result.written
         write_history(path, _keyed(run_id, told_of))
@@ -377,18 +351,17 @@ def lines(told: dict[str, Any]) -> list[str]:
 
 
 def _run_rounds(
-    run: Callable[[Path, Callable[[str], None]], Result],
-    rules: Sequence[str],
-    data: Path | None,
-    *,
-    as_json: bool,
+    workload: str, settings: ChaosSettings, data: Path | None, *, as_json: bool
 ) -> None:
     """Run a workload that checks each round. Without `data`, a valid run keeps no files."""
     folder = data or Path(tempfile.mkdtemp(prefix="orderwire-chaos-"))
     began = time.monotonic()
     keep = data is not None
+    play, rules = _CHECKING_EACH_ROUND[workload]
+    result = Run[RoundResult](settings, folder, progress)
     try:
-        result = run(folder, progress)
+        play(result)
+        result.rounds.sort(key=lambda each: each.number)
         invalid = [each for each in result.rounds if each.violations]
         verdict = Verdict.INVALID if invalid else Verdict.UNKNOWN if result.odd else Verdict.VALID
         keep |= verdict is not Verdict.VALID
@@ -404,7 +377,9 @@ def _run_rounds(
         counts.update(each.counts)
     if as_json:
         violations = [
-            {"round": each.number, **one._asdict()} for each in invalid for one in each.violations
+            {"round": each.number, "rule": rule, "text": text}
+            for each in invalid
+            for rule, text in each.violations
         ]
         emit_json(
             {
@@ -423,8 +398,8 @@ def _run_rounds(
         )
     else:
         for each in invalid:
-            for one in each.violations[:_SHOWN_PER_ROUND]:
-                emit(f"round {each.number}, {one.rule}: {one.text}")
+            for rule, text in each.violations[:_SHOWN_PER_ROUND]:
+                emit(f"round {each.number}, {rule}: {text}")
         emit(f"{len(result.rounds)} rounds in {seconds} s: {_listed(faults)}")
         emit(_listed(counts))
         for kind, why in result.skipped.items():

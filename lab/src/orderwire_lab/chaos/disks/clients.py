@@ -1,8 +1,8 @@
 """Writes to and reads from the topic of one disk fault, through librdkafka."""
 
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -10,7 +10,7 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from orderwire.records.lost_offsets import RepairPendingError, find_lost_offsets
-from orderwire_lab.chaos.clients import CLIENT_SETTINGS
+from orderwire_lab.chaos.clients import CLIENT_SETTINGS, CONSUMER_SETTINGS
 from orderwire_lab.chaos.disks.checker import Record
 from orderwire_lab.chaos.disks.deployment import WAIT_SECONDS_MAX
 
@@ -28,13 +28,11 @@ _PRODUCER = {
     "retry.backoff.ms": 20,
     "retry.backoff.max.ms": 1_000,  # Under strace, frequent retries would overload a broker.
 }
-_CONSUMER = {
-    "enable.auto.commit": False,
+_CONSUMER = CONSUMER_SETTINGS | {
     "enable.partition.eof": True,
     "auto.offset.reset": "earliest",
     "isolation.level": "read_committed",
     "check.crcs": True,
-    "fetch.wait.max.ms": 100,
     "fetch.error.backoff.ms": 100,
 }
 
@@ -110,10 +108,8 @@ class Clients:
             self._producer.flush(WAIT_SECONDS_MAX)
         return [at for at, records in enumerate(self.acknowledged) if len(records) < expected[at]]
 
-    @contextmanager
-    def _consumer(self) -> Iterator[Consumer]:
-        with closing(Consumer(self._config | _CONSUMER | {"group.id": self._topic})) as consumer:
-            yield consumer
+    def _consumer(self) -> closing[Consumer]:
+        return closing(Consumer(self._config | _CONSUMER | {"group.id": self._topic}))
 
     def read(self, partition: int, seconds: float, skip: Callable[[int], int]) -> ConsumerReading:
         """Read a partition from its start to the last acknowledged record.

@@ -3,8 +3,6 @@
 They bypass librdkafka, which needs a client for each group, and cannot fill a topic this fast.
 """
 
-import asyncio
-import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from itertools import count, islice
@@ -14,15 +12,16 @@ import msgspec
 
 from orderwire.broker.metadata.cluster import GROUPS_TOPIC, group_partition
 from orderwire.kafka.apis import ApiKey
+from orderwire.kafka.clients.connection import KafkaConnection
 from orderwire.kafka.error_codes import ErrorCode
 from orderwire.kafka.generated import list_offsets
 from orderwire.kafka.generated.find_coordinator import FindCoordinatorRequest
 from orderwire.kafka.generated.offset_fetch import OffsetFetchRequest
 from orderwire.net.addresses import split_address
 from orderwire_lab.chaos.disks.deployment import PAUSE_S, DiskDeployment
-from orderwire_lab.chaos.moves import exchange
+from orderwire_lab.chaos.errors import ChaosFailed
 from orderwire_lab.chaos.status import HEAL_SECONDS_MAX
-from orderwire_lab.chaos.waiting import ChaosFailed
+from orderwire_lab.chaos.waiting import attempts
 
 _FILLS_MAX = 400
 _EARLIEST = -2
@@ -70,10 +69,9 @@ class CoordinatorProbe:
     def ask_all(self, key: ApiKey, version: int, bodies: Sequence[msgspec.Struct]) -> list[Any]:
         """Like `ask`, on one connection. It tries one broker after another."""
         brokers = self._deployment.brokers
-        end = time.monotonic() + HEAL_SECONDS_MAX
-        while True:
+        for _ in attempts(HEAL_SECONDS_MAX, PAUSE_S / len(brokers)):
             try:
-                responses = asyncio.run(_send(brokers[self._broker].address, key, version, bodies))
+                responses = _send(brokers[self._broker].address, key, version, bodies)
             except OSError as error:
                 failure = repr(error)
             else:
@@ -82,10 +80,8 @@ class CoordinatorProbe:
                 failure = ", ".join(ErrorCode(code).name for code in sorted(errors))
                 if not errors <= _RETRIABLE:
                     raise CoordinatorError(f"{key.name} failed with {failure}")
-            if time.monotonic() > end:
-                raise ChaosFailed(f"{key.name} failed for {HEAL_SECONDS_MAX:g} s with {failure}")
             self._broker = (self._broker + 1) % len(brokers)
-            time.sleep(PAUSE_S / len(brokers))
+        raise ChaosFailed(f"{key.name} failed for {HEAL_SECONDS_MAX:g} s with {failure}")
 
     def start_offset(self) -> int:
         """Return the partition's first offset."""
@@ -104,18 +100,14 @@ class CoordinatorProbe:
         raise ChaosFailed(f"{self.topic}-0 grows without being trimmed")
 
 
-async def _send(
-    address: str, key: ApiKey, version: int, bodies: Sequence[msgspec.Struct]
-) -> list[Any]:
-    async with asyncio.timeout(HEAL_SECONDS_MAX):
-        reader, writer = await asyncio.open_connection(*split_address(address))
-        with closing(writer):
-            responses = []
-            for body in bodies:
-                responses.append(await exchange(reader, writer, key, version, body))
-                if _errors(responses[-1:]):
-                    break
-            return responses
+def _send(address: str, key: ApiKey, version: int, bodies: Sequence[msgspec.Struct]) -> list[Any]:
+    responses: list[Any] = []
+    with closing(KafkaConnection({}, *split_address(address), HEAL_SECONDS_MAX)) as connection:
+        for body in bodies:
+            responses += connection.pipeline(key, version, [body])
+            if _errors(responses[-1:]):
+                break
+    return responses
 
 
 def _errors(parts: Sequence[Any]) -> set[int]:

@@ -1,8 +1,7 @@
 """The brokers that disk faults hit: a cluster, or a standalone broker."""
 
 import re
-from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -12,12 +11,11 @@ from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AdminClient, NewTopic  # type: ignore[attr-defined]
 
 from orderwire.demo.evidence import folder_name, partition_folder
-from orderwire.server.broker import BrokerProcess
 from orderwire_lab.chaos.cluster_process import ClusterProcess
+from orderwire_lab.chaos.errors import ChaosFailed
 from orderwire_lab.chaos.evidence import lost_offsets
 from orderwire_lab.chaos.processes import suspended
 from orderwire_lab.chaos.status import ClusterStatus, Place, Replicas
-from orderwire_lab.chaos.waiting import ChaosFailed
 
 State = Literal["running", "stopped", "killed"]
 WAIT_SECONDS_MAX = 20.0
@@ -26,25 +24,17 @@ PAUSE_S = 0.1
 _TRACEBACK_CHARACTERS = 3_000
 
 
-class DiskDeployment(ABC):
-    """Broker N has the node id N, and its data in the folder `broker-N`."""
+class DiskDeployment:
+    """A standalone broker, and what it has in common with a cluster."""
 
-    def __init__(self, folder: Path, brokers: list[BrokerProcess]) -> None:
-        self.folder = folder
-        self.brokers = brokers
-
-    @property
-    def bootstrap(self) -> str:
-        """The addresses of all brokers."""
-        return ",".join(broker.address for broker in self.brokers)
-
-    def data(self, broker: int) -> Path:
-        """Return a broker's data directory."""
-        return self.folder / f"broker-{broker}"
+    def __init__(self, processes: ClusterProcess) -> None:
+        self.processes = processes
+        self.brokers = processes.brokers
+        self._start: Callable[[int], None] = processes.restart
 
     def admin(self) -> AdminClient:
         """Return a new client, which has no connection to a broker that was killed."""
-        return AdminClient({"bootstrap.servers": self.bootstrap, "log_level": 0})
+        return AdminClient({"bootstrap.servers": self.processes.bootstrap, "log_level": 0})
 
     def create(self, topic: NewTopic) -> None:
         """Create a topic."""
@@ -66,7 +56,7 @@ class DiskDeployment(ABC):
         described = self.describe(topic)
         name = folder_name(described.topic_id)
         replicas = [node.id for node in described.partitions[0].replicas]
-        return {broker: partition_folder(self.data(broker), name, 0) for broker in replicas}
+        return {each: partition_folder(self.processes.data(each), name, 0) for each in replicas}
 
     def halt(self, brokers: Sequence[int], state: State) -> None:
         """Bring brokers into this state."""
@@ -97,24 +87,25 @@ class DiskDeployment(ABC):
             if (at := log.find("Traceback")) >= 0:
                 yield f"broker {number} logged: {log[at : at + _TRACEBACK_CHARACTERS]}"
 
-    @abstractmethod
-    def _start(self, broker: int) -> None: ...
-
-    @abstractmethod
     def settle(self, topic: str | None = None) -> None:
         """Wait for full ISRs, and until this topic's replicas are equal. Raises ChaosFailed."""
+        if not self.brokers[0].is_running:
+            raise ChaosFailed("the broker exited unexpectedly")
 
-    @abstractmethod
     def reported(self, topic: str, partition: int) -> list[range]:
-        """Return the offsets that the brokers report to their operator as lost."""
+        """Return the offsets that the broker's log reports to its operator as lost."""
+        pattern = rf" {re.escape(topic)}-{partition}: offsets (\d+) to (\d+) are lost"
+        found = re.findall(pattern, self.brokers[0].log.read_text(errors="replace"))
+        return [range(int(first), int(last) + 1) for first, last in found]
 
 
 class DiskCluster(DiskDeployment):
     """At least three brokers."""
 
-    def __init__(self, folder: Path, cluster: ClusterProcess, status: ClusterStatus) -> None:
-        super().__init__(folder, cluster.brokers)
+    def __init__(self, processes: ClusterProcess, status: ClusterStatus) -> None:
+        super().__init__(processes)
         self.status = status
+        self._start = status.restart
 
     def create(self, topic: NewTopic) -> None:
         """Create a topic, and wait for its replicas."""
@@ -126,9 +117,6 @@ class DiskCluster(DiskDeployment):
         """Delete a topic."""
         self.status.ignore(topic)
         super().delete(topic)
-
-    def _start(self, broker: int) -> None:
-        self.status.restart(broker)
 
     def settle(self, topic: str | None = None) -> None:
         """See `DiskDeployment.settle`."""
@@ -146,27 +134,3 @@ class DiskCluster(DiskDeployment):
         """Read the brokers' status."""
         self.status.poll()
         return lost_offsets(self.status.partitions[topic, partition].values())
-
-
-class Standalone(DiskDeployment):
-    """One broker without ZooKeeper, which starts at once."""
-
-    def __init__(self, folder: Path, options: Sequence[str]) -> None:
-        super().__init__(folder, [])
-        self._options = ["--node-id=0", *options]
-        self._start(0)
-
-    def _start(self, broker: int) -> None:
-        listen = self.bootstrap or "127.0.0.1:0"
-        self.brokers = [BrokerProcess.start(self.data(0), *self._options, listen=listen, tied=True)]
-
-    def settle(self, topic: str | None = None) -> None:
-        """See `DiskDeployment.settle`."""
-        if not self.brokers[0].is_running:
-            raise ChaosFailed("the broker exited unexpectedly")
-
-    def reported(self, topic: str, partition: int) -> list[range]:
-        """Read the broker's log."""
-        pattern = rf" {re.escape(topic)}-{partition}: offsets (\d+) to (\d+) are lost"
-        found = re.findall(pattern, self.brokers[0].log.read_text(errors="replace"))
-        return [range(int(first), int(last) + 1) for first, last in found]

@@ -133,9 +133,7 @@ def _damage_batch(copy: Copy, kind: Kind, rng: Random) -> str:
     if kind == "shorten" or rng.random() >= _OVERWRITTEN_SHARE:
         return _damage_file(copy.path, position, kind, rng)
     old = copy.data[position - copy.position :][: rng.randint(2, _OVERWRITTEN_BYTES_MAX)]
-    with copy.path.open("r+b") as file:
-        file.seek(position)
-        file.write(bytes(byte ^ rng.randint(1, 255) for byte in old))
+    overwrite(copy.path, position, bytes(byte ^ rng.randint(1, 255) for byte in old))
     return f"{len(old)} bytes from byte {position} of {copy.path.name} overwritten"
 
 
@@ -150,8 +148,11 @@ def _damage_file(path: Path, position: int, kind: Kind, rng: Random) -> str:
 
 def flip_bit(path: Path, position: int, bit: int) -> None:
     """Invert one bit of a file in place."""
+    overwrite(path, position, bytes([path.read_bytes()[position] ^ (1 << bit)]))
+
+
+def overwrite(path: Path, position: int, data: bytes) -> None:
+    """Change bytes of a file in place."""
     with path.open("r+b") as file:
         file.seek(position)
-        old = file.read(1)[0]
-        file.seek(position)
-        file.write(bytes([old ^ (1 << bit)]))
+        file.write(data)

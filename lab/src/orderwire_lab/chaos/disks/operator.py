@@ -2,13 +2,13 @@
 
 import json
 import subprocess
-import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from orderwire.server.service import ORDERWIRE
+from orderwire_lab.chaos.errors import ChaosFailed
 from orderwire_lab.chaos.status import HEAL_SECONDS_MAX
-from orderwire_lab.chaos.waiting import ChaosFailed
 
 
 class Repair(NamedTuple):
@@ -32,8 +32,15 @@ def repair(data: Path, topic: str, was_committed: Callable[[int], bool]) -> Repa
 
 
 def _run(data: Path, topic: str, options: Sequence[str]) -> tuple[int, list[dict[str, Any]]]:
-    command = [sys.executable, "-m", "orderwire", "log", "repair", "--json"]
-    command += [f"--data={data}", f"--topic={topic}", *options]
+    command = [
+        *ORDERWIRE,
+        "log",
+        "repair",
+        "--json",
+        f"--data={data}",
+        f"--topic={topic}",
+        *options,
+    ]
     try:
         done = subprocess.run(
             command, capture_output=True, text=True, timeout=HEAL_SECONDS_MAX, check=False

@@ -29,8 +29,9 @@ from orderwire_lab.chaos.disks.deployment import (
 from orderwire_lab.chaos.disks.groups import CommittingGroups
 from orderwire_lab.chaos.disks.syscalls import FAILED_WRITES, HUNG_SYNCS, NO_FREE_BLOCKS, tampering
 from orderwire_lab.chaos.disks.topic import RECORDS, SMALL_SEGMENT_BYTES, DiskTopic
+from orderwire_lab.chaos.errors import ChaosFailed
 from orderwire_lab.chaos.status import HEAL_SECONDS_MAX
-from orderwire_lab.chaos.waiting import ChaosFailed
+from orderwire_lab.chaos.waiting import attempts
 
 Subject = Literal[
     "plain", "compacted", "groups", "transactions", "compacted-transactions", "transaction-state"
@@ -106,21 +107,17 @@ class DiskRounds:
             self._lag()
         else:
             kind, scope = cast(tuple[files.Kind, files.Scope], self._fault.split("-"))
-            if subject is None:
-                self._damage_plain(kind, scope)
-            else:
-                self._damage_and_repair(kind, scope, subject)
+            self._damage_and_repair(kind, scope, subject)
 
-    def _damage_plain(self, kind: files.Kind, scope: files.Scope) -> None:
-        """Damage a plain partition while its brokers run, are stopped or have been killed."""
-        with self._scene("plain", kind, scope) as scene:
-            self._damage(scene, kind, scope)
-            self._resume(scene, is_repaired=False)
-
-    def _damage_and_repair(self, kind: files.Kind, scope: files.Scope, subject: Subject) -> None:
-        """Like `_damage_plain`, for any partition, and with a second check after `log repair`."""
-        with self._scene(subject, kind, scope) as scene:
+    def _damage_and_repair(
+        self, kind: files.Kind, scope: files.Scope, subject: Subject | None
+    ) -> None:
+        """Damage a partition while its brokers run, are stopped or have been killed."""
+        with self._scene(subject or "plain", kind, scope) as scene:
             state = self._damage(scene, kind, scope)
+            if subject is None:
+                self._resume(scene, is_repaired=False)
+                return
             # An operator can decide only transactions that have ended.
             may_repair_first = state != "running" and not scene.topic.transactions.open
             if not (may_repair_first and self._with_probability(0.4)):
@@ -168,11 +165,12 @@ class DiskRounds:
             topic.clients.value_bytes = _LAG_VALUE_BYTES
             folder = cluster.folders(topic.name)[victim]
             with tampering(cluster.brokers[victim].pid, NO_FREE_BLOCKS):
-                end = time.monotonic() + HEAL_SECONDS_MAX
-                while len(topic.absent_from(folder)) <= RECORDS:
-                    if not self._write(topic, RECORDS) or time.monotonic() > end:
-                        raise ChaosFailed(f"the others did not continue without broker {victim}")
-                    time.sleep(PAUSE_S)
+                for _ in attempts(HEAL_SECONDS_MAX):
+                    is_behind = len(topic.absent_from(folder)) > RECORDS
+                    if is_behind or not self._write(topic, RECORDS):
+                        break
+                if not is_behind:
+                    raise ChaosFailed(f"the others did not continue without broker {victim}")
                 cluster.halt(others, state)
                 cluster.restart(others)
                 if self._write(topic, RECORDS):
@@ -295,10 +293,11 @@ class DiskRounds:
 
     def _repair(self, scene: _Scene) -> bool:
         """Run `log repair` on one victim, or on all."""
-        deployment, brokers, data = self._deployment, scene.victims, self._deployment.folder
+        deployment, brokers = self._deployment, scene.victims
+        data = deployment.processes.folder
         if len(brokers) == 1 or not (scene.coordinator or self._with_probability(0.3)):
             brokers = [self._rng.choice(brokers)]
-            data = deployment.data(brokers[0])
+            data = deployment.processes.data(brokers[0])
         deployment.halt(brokers, "stopped")
         decisions, failure = operator.repair(data, scene.damaged_topic, scene.topic.was_committed)
         self._done.append(" ".join([f"log repair on {brokers}", *decisions]))

@@ -16,7 +16,7 @@ earlier state. After an invalid round the brokers' files are kept, and new broke
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -25,17 +25,18 @@ from confluent_kafka import KafkaException
 from orderwire.base import OrderwireError, stream
 from orderwire.broker.replication.settings import Mode
 from orderwire_lab.chaos.cluster_process import ClusterProcess
-from orderwire_lab.chaos.disks.deployment import DiskCluster, DiskDeployment, Standalone
+from orderwire_lab.chaos.disks.deployment import DiskCluster, DiskDeployment
 from orderwire_lab.chaos.disks.rounds import TRACED, TRANSACTIONAL, DiskRounds, Subject
-from orderwire_lab.chaos.disks.syscalls import (
-    strace_obstacle,
+from orderwire_lab.chaos.disks.syscalls import strace_obstacle
+from orderwire_lab.chaos.rounds import (
+    ChaosSettings,
+    Fault,
+    RoundResult,
+    Run,
+    weighted,
 )
-from orderwire_lab.chaos.pubsub.checker import PubsubViolation
-from orderwire_lab.chaos.pubsub.plan import Fault
-from orderwire_lab.chaos.rounds import Result, RoundResult, Settings, available
 from orderwire_lab.chaos.status import ClusterStatus
 
-STANDALONE = "standalone"
 FAULTS = {
     "corrupt-one": 6,
     "corrupt-apart": 2,
@@ -76,63 +77,58 @@ _SUBJECTS: dict[Subject, int] = {
 _OPTIONS = ("--cleaner-interval-ms=500",)
 
 
-def run(
-    settings: Settings, folder: Path, progress: Callable[[str], None], mode: str, session_ms: int
-) -> Result:
-    """Run the rounds. After an invalid one the files stay in `folder`, and new brokers continue."""
-    kinds, skipped = available(settings.faults, lambda kind: _obstacle(kind, mode), progress)
-    result = Result(rounds=[], skipped=skipped, odd=[])
+def play(run: Run[RoundResult]) -> None:
+    """Run the rounds. After an invalid one the files stay, and new brokers continue."""
+    settings = run.settings
+    kinds = run.available(lambda kind: _obstacle(kind, settings))
     numbers = deque(settings.numbers)
-    deadline = time.monotonic() + settings.seconds_max
     while numbers:
-        own = folder.absolute() / f"from-round-{numbers[0]}"
-        with _deployed(own, mode, session_ms, result.odd.append) as deployment:
+        with _deployed(run, run.folder / f"from-round-{numbers[0]}") as deployment:
             while numbers:
-                outcome = _round(deployment, settings.seed, numbers.popleft(), kinds, mode)
-                result.rounds.append(outcome)
-                progress(_describe(outcome))
-                if time.monotonic() > deadline:
-                    return result
+                outcome = _round(deployment, settings, numbers.popleft(), kinds)
+                run.rounds.append(outcome)
+                run.progress(_describe(outcome))
+                if run.is_late:
+                    return
                 if outcome.violations:
                     break
-    return result
 
 
-def _obstacle(kind: str, mode: str) -> str | None:
-    if mode == STANDALONE and not kind.endswith("-one"):
+def _obstacle(kind: str, settings: ChaosSettings) -> str | None:
+    if settings.is_standalone and not kind.endswith("-one"):
         return "it needs several replicas"
     return strace_obstacle() if kind in TRACED else None
 
 
 @contextmanager
-def _deployed(
-    folder: Path, mode: str, session_ms: int, report: Callable[[str], None]
-) -> Iterator[DiskDeployment]:
-    if mode == STANDALONE:
-        standalone = Standalone(folder, _OPTIONS)
+def _deployed(run: Run[RoundResult], folder: Path) -> Iterator[DiskDeployment]:
+    settings = run.settings
+    if settings.is_standalone:
+        processes = ClusterProcess(folder, "", None, _OPTIONS)
+        processes.brokers.append(processes.launch(0))
         try:
-            yield standalone
+            yield DiskDeployment(processes)
         finally:
-            standalone.halt([0], "killed")
+            processes.brokers[0].kill()
     else:
         with ClusterProcess.start(
-            folder, *_OPTIONS, mode=Mode(mode), session_ms=session_ms
-        ) as cluster:
-            yield DiskCluster(folder, cluster, ClusterStatus(cluster, None, "", report))
+            folder, *_OPTIONS, mode=settings.mode, session_ms=settings.session_ms
+        ) as processes:
+            yield DiskCluster(processes, ClusterStatus(processes, None, "", run.odd.append))
 
 
 def _round(
-    deployment: DiskDeployment, seed: int, number: int, kinds: Sequence[str], mode: str
+    deployment: DiskDeployment, settings: ChaosSettings, number: int, kinds: Sequence[str]
 ) -> RoundResult:
-    rng, began = stream(seed, f"chaos/disks/plan/{number}"), time.monotonic()
-    (kind,) = rng.choices(kinds, [FAULTS[each] for each in kinds])
+    rng, began = stream(settings.seed, f"chaos/disks/plan/{number}"), time.monotonic()
+    kind = weighted(rng, {each: FAULTS[each] for each in kinds})
     subjects = list(_SUBJECTS)
     if kind in TRACED:
         subjects = ["plain"]
-    elif mode not in (STANDALONE, Mode.ACTIVE_STANDBY.value):
+    elif not (settings.is_standalone or settings.mode is Mode.ACTIVE_STANDBY):
         subjects = [each for each in subjects if each not in TRANSACTIONAL]
-    (subject,) = rng.choices(subjects, [_SUBJECTS[each] for each in subjects])
-    rounds, failures = DiskRounds(deployment, seed), []
+    subject = weighted(rng, {each: _SUBJECTS[each] for each in subjects})
+    rounds, failures = DiskRounds(deployment, settings.seed), []
     rounds.begin(number, kind)
     if isinstance(deployment, DiskCluster):
         deployment.status.exit_expected = kind == "no-space"
@@ -141,16 +137,13 @@ def _round(
     except (OrderwireError, KafkaException, TimeoutError) as error:
         if not rounds.violations:
             failures.append(repr(error))
-    violations = [PubsubViolation(each.rule, each.text) for each in rounds.violations]
-    violations += [
-        PubsubViolation("recovery", text) for text in (*failures, *deployment.tracebacks())
-    ]
+    violations = [(each.rule, each.text) for each in rounds.violations]
+    violations += [("recovery", text) for text in (*failures, *deployment.tracebacks())]
     del rounds.counts["longest_stall_ms"]  # The summary adds the counts up.
     seconds = time.monotonic() - began
     return RoundResult(
         number=number,
-        encrypted=False,
-        faults=[Fault(kind, subject, 0.0, seconds, seed)],
+        faults=[Fault(kind, subject, 0.0, seconds, settings.seed)],
         seconds=seconds,
         counts={**rounds.counts, f"rounds_{subject}": 1},
         violations=violations,
@@ -162,5 +155,5 @@ def _describe(outcome: RoundResult) -> str:
     line = f"round {outcome.number} ({fault.kind}, {fault.member}), {outcome.seconds:.0f} s"
     if not outcome.violations:
         return f"{line}: VALID"
-    first = outcome.violations[0]
-    return f"{line}: INVALID, {first.rule}: {first.text}"
+    rule, text = outcome.violations[0]
+    return f"{line}: INVALID, {rule}: {text}"

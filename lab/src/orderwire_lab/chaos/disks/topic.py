@@ -1,6 +1,5 @@
 """The topic of one disk fault: its records before and after the fault, and their check."""
 
-import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -12,10 +11,11 @@ from orderwire.demo.evidence import segments
 from orderwire.trace.kafka_batches import records_of
 from orderwire_lab.chaos.disks.checker import Observed, check
 from orderwire_lab.chaos.disks.clients import BATCH_RECORDS, Clients
-from orderwire_lab.chaos.disks.deployment import PAUSE_S, WAIT_SECONDS_MAX, DiskDeployment
+from orderwire_lab.chaos.disks.deployment import WAIT_SECONDS_MAX, DiskDeployment
 from orderwire_lab.chaos.disks.transactions import TransactionalClients
+from orderwire_lab.chaos.errors import ChaosFailed
 from orderwire_lab.chaos.status import HEAL_SECONDS_MAX
-from orderwire_lab.chaos.waiting import ChaosFailed, block_until
+from orderwire_lab.chaos.waiting import attempts, block_until
 
 RECORDS = 20
 SMALL_SEGMENT_BYTES = 16_384
@@ -44,7 +44,8 @@ class DiskTopic:
             NewTopic(name, len(assignment), replica_assignment=assignment, config=config)
         )
         self.name = name
-        self.clients = Clients(deployment.bootstrap, name, len(assignment), keyed=is_compacted)
+        bootstrap = deployment.processes.bootstrap
+        self.clients = Clients(bootstrap, name, len(assignment), keyed=is_compacted)
         self.transactions = TransactionalClients(self.clients, transactional_ids, rng)
         self.lost_records = 0
         """The acknowledged records that were reported as lost at the last check."""
@@ -121,7 +122,7 @@ class DiskTopic:
             after=clients.acknowledged[partition][count:],
             destroyed=destroyed,
             read=reading.records,
-            reported=reported(),
+            reported=[],
             outcomes=self.transactions.outcomes,
             keys=clients.keys,
             refused_at=reading.refused_at,
@@ -129,10 +130,10 @@ class DiskTopic:
             is_repaired=is_repaired,
             transactions=self.transactions.requested,
         )
-        end = time.monotonic() + WAIT_SECONDS_MAX
-        while dict(check(seen)).keys() == {"silent-loss"} and time.monotonic() < end:
-            time.sleep(PAUSE_S)
+        for _ in attempts(WAIT_SECONDS_MAX):
             seen = seen._replace(reported=reported())
+            if dict(check(seen)).keys() != {"silent-loss"}:
+                break
         self.lost_records += sum(any(at in it for it in seen.reported) for at, _ in seen.before)
         self.refusals += reading.refused_at is not None
         yield from check(seen)

@@ -1,14 +1,14 @@
 """Transactional producers whose transactions overlap in the topic of one disk fault."""
 
-import time
 from collections.abc import Sequence
 from random import Random
 
 from confluent_kafka import Producer
 
 from orderwire_lab.chaos.disks.clients import BATCH_RECORDS, FATAL_ERRORS, Clients, discard
-from orderwire_lab.chaos.disks.deployment import PAUSE_S, WAIT_SECONDS_MAX
-from orderwire_lab.chaos.waiting import ChaosFailed
+from orderwire_lab.chaos.disks.deployment import WAIT_SECONDS_MAX
+from orderwire_lab.chaos.errors import ChaosFailed
+from orderwire_lab.chaos.waiting import attempts
 
 _TIMEOUT_MS = 600_000
 """Longer than a round, so that no timeout ends a transaction which the brokers have forgotten."""
@@ -46,17 +46,16 @@ class TransactionalClients:
         """
         for name in self._ids:
             commit = self._rng.random() < _COMMITTED_SHARE
-            end = time.monotonic() + WAIT_SECONDS_MAX
-            while True:
+            for _ in attempts(WAIT_SECONDS_MAX):
                 try:
                     self._write(name)
                     self._end(name, commit=commit)
                     break
                 except FATAL_ERRORS as error:
                     self._abandon(name)
-                    if time.monotonic() > end:
-                        raise ChaosFailed(f"{name} cannot end a transaction: {error}") from None
-                    time.sleep(PAUSE_S)
+                    failure = str(error)
+            else:
+                raise ChaosFailed(f"{name} cannot end a transaction: {failure}")
 
     def close(self) -> None:
         """Drop the producers. Their successors abort the open transactions."""

@@ -47,6 +47,7 @@ from orderwire_lab.chaos.edge.history import (
     Event,
     LakeRow,
     Site,
+    broken_rules,
     totals_of,
 )
 
@@ -369,12 +370,7 @@ RULES: dict[str, Callable[[Site], Iterator[str]]] = {
 def check(sites: Iterable[Site], rows: Iterable[LakeRow]) -> list[tuple[str, str]]:
     """Return each broken rule with its description."""
     sites = list(sites)
-    found = [
-        (rule, f"{s.name}: {text}")
-        for s in sites
-        for rule, test in RULES.items()
-        for text in test(s)
-    ]
+    found = [each for site in sites for each in broken_rules(RULES, site, site)]
     if unknown := [r.id for r in rows if r.id and not any(r.id in s.copies for s in sites)]:
         found.append(("integrity", f"rows that no device has published are {_some(unknown)}"))
     return found

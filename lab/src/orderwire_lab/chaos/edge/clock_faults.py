@@ -5,7 +5,7 @@ import time
 
 from orderwire.base import stream
 from orderwire_lab.chaos.edge.sites import NOTICE_S, Sites
-from orderwire_lab.chaos.pubsub.plan import Fault
+from orderwire_lab.chaos.rounds import Fault
 
 ERRORS = ("1970", "behind", "ahead")
 CORRECTIONS = ("never", "running", "stopped", "outage", "offline-start", "reboot")

@@ -16,8 +16,7 @@ from orderwire_lab.chaos.edge.reports import GapListing
 from orderwire_lab.chaos.edge.rounds import keep_evidence, survey
 from orderwire_lab.chaos.edge.silent_faults import choose_rows, delete_rows
 from orderwire_lab.chaos.edge.sites import StuckError
-from orderwire_lab.chaos.pubsub.checker import PubsubViolation
-from orderwire_lab.chaos.pubsub.journal import Journal, Journals
+from orderwire_lab.chaos.journal import Journal, Journals
 from orderwire_lab.chaos.rounds import RoundResult, describe
 
 
@@ -55,7 +54,7 @@ class ClosingChecks:
 
     def _fail_run(self, found: Iterable[tuple[str, str]]) -> None:
         _, last = self._rounds[-1]
-        last.violations.extend(PubsubViolation(*each) for each in found)
+        last.violations.extend(found)
 
     def _rows_of(self, plan: EdgePlan) -> list[LakeRow]:
         return self._rows.get(plan.name, []) + self._rows.get(DEAD_LETTERS, [])
@@ -75,9 +74,7 @@ class ClosingChecks:
         for plan, outcome in self._valid():
             sites = self._survey(plan)
             if found := window_checker.check(sites, report.gaps):
-                outcome.violations.extend(
-                    PubsubViolation(r, f"{text}, {when}") for r, text in found
-                )
+                outcome.violations.extend((rule, f"{text}, {when}") for rule, text in found)
                 folder, rows = self._folder / plan.name, self._rows_of(plan)
                 self._progress(describe(outcome))
                 self._progress(keep_evidence(folder, sites, rows, report.gaps, outcome.violations))

@@ -1,10 +1,13 @@
 """Corrupts a file of a spool as worn flash storage does, without knowing its format."""
 
+import os
 import re
 from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
+
+from orderwire_lab.chaos.disks.files import overwrite
 
 BLOCK_BYTES = 4_096
 KINDS = ("zero-block", "garble-block", "flip-bit", "cut-tail")
@@ -36,16 +39,14 @@ def corrupt(spool: Path, rng: Random) -> dict[str, Any] | None:
 
 def _change(path: Path, data: bytes, kind: str, position: int, rng: Random) -> tuple[int, int]:
     """Return the range of the bytes that have been changed or removed."""
-    with path.open("r+b") as file:
-        if kind == "cut-tail":
-            file.truncate(position)
-            return position, len(data)
-        if kind == "flip-bit":
-            start, new = position, bytes([data[position] ^ (1 << rng.randrange(8))])
-        else:
-            start = position - position % BLOCK_BYTES
-            size = min(BLOCK_BYTES, len(data) - start)
-            new = bytes(size) if kind == "zero-block" else rng.randbytes(size)
-        file.seek(start)
-        file.write(new)
-        return start, start + len(new)
+    if kind == "cut-tail":
+        os.truncate(path, position)
+        return position, len(data)
+    if kind == "flip-bit":
+        start, new = position, bytes([data[position] ^ (1 << rng.randrange(8))])
+    else:
+        start = position - position % BLOCK_BYTES
+        size = min(BLOCK_BYTES, len(data) - start)
+        new = bytes(size) if kind == "zero-block" else rng.randbytes(size)
+    overwrite(path, start, new)
+    return start, start + len(new)

@@ -13,9 +13,9 @@ from orderwire.server.service import ORDERWIRE
 from orderwire_lab.chaos.edge.history import LakeRow, LakeTables
 from orderwire_lab.chaos.edge.reports import Reports
 from orderwire_lab.chaos.edge.sites import StuckError
+from orderwire_lab.chaos.network import SERVER
 from orderwire_lab.chaos.processes import destroy
-from orderwire_lab.chaos.pubsub.plan import SERVER
-from orderwire_lab.chaos.pubsub.servers import ChaosServers
+from orderwire_lab.chaos.servers import ChaosServers
 from orderwire_lab.chaos.waiting import until
 
 INGEST_S = 180.0

@@ -45,7 +45,7 @@ from orderwire_lab.chaos.edge.plan import (
     REFUSED,
     TOPICS,
 )
-from orderwire_lab.chaos.pubsub.journal import Journal
+from orderwire_lab.chaos.journal import Journal
 
 TICK_S = 0.05
 _POLL_S = 0.5

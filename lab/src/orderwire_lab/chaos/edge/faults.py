@@ -25,7 +25,9 @@ from orderwire_lab.chaos.edge.plan import (
 from orderwire_lab.chaos.edge.silent_faults import RemovalFault, delete_spool
 from orderwire_lab.chaos.edge.sites import LONG_CUT_S, NOTICE_S, Sites, StuckError
 from orderwire_lab.chaos.edge.viewer_faults import slow_viewer
-from orderwire_lab.chaos.pubsub.plan import SERVER, Fault
+from orderwire_lab.chaos.network import SERVER
+from orderwire_lab.chaos.rounds import Fault, weighted
+from orderwire_lab.chaos.waiting import until
 
 _UPLOADS = {(250, 300_000): 4, (1_000, 1_500_000): 3, (4_000, 6_000_000): 2, (250, 2_200_000): 1}
 """Weights of an uplink's kbit/s with a sample's bytes. The last outlasts a Kafka request's 60 s."""
@@ -104,8 +106,7 @@ async def _slow_uplink(sites: Sites, fault: Fault) -> None:
     """Send one large sample beside topics of 1 Hz. It gets twice the time that its bytes need."""
     site = fault.member
     host = sites.hosts[fault.member]
-    rng = stream(fault.seed, "uplink")
-    ((kilobits, size),) = rng.choices(list(_UPLOADS), list(_UPLOADS.values()))
+    kilobits, size = weighted(stream(fault.seed, "uplink"), _UPLOADS)
     await sites.catch_up(site)
     await sites.command(site, "trickle")
     await sites.catch_up(site)
@@ -187,11 +188,13 @@ async def _restore_log(sites: Sites, deployment: EdgeDeployment, fault: Fault) -
     for site in sites.plan.sites:
         await sites.catch_up(site)
     now_ns = time.time_ns()
-    deadline = time.monotonic() + INGEST_S
-    while all(row.stamp_ns < now_ns for row in (await deployment.rows()).get(sites.plan.name, ())):
-        if time.monotonic() > deadline:
-            raise StuckError("the ingest does not continue after a backup")
-        await asyncio.sleep(1)
+
+    async def has_later_rows() -> bool:
+        rows = await deployment.rows()
+        return any(row.stamp_ns >= now_ns for row in rows.get(sites.plan.name, ()))
+
+    if not await until(has_later_rows, INGEST_S, pause_s=1, core_share=1):
+        raise StuckError("the ingest does not continue after a backup")
     await asyncio.sleep(fault.seconds / 4)
     await deployment.restore()
     for site in sites.plan.sites:

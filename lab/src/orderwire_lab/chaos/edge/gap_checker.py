@@ -52,6 +52,7 @@ from orderwire_lab.chaos.edge.history import (
     Event,
     LakeRow,
     Site,
+    broken_rules,
 )
 from orderwire_lab.chaos.edge.matching import BinMatching
 
@@ -496,19 +497,9 @@ RULES: dict[str, Callable[[GapComparison], Iterator[str]]] = {
 }
 
 
-def check(
-    sites: Iterable[Site],
-    gaps: list[ReportedGap],
-    rules: dict[str, Callable[[GapComparison], Iterator[str]]] | None = None,
-) -> list[tuple[str, str]]:
+def check(sites: Iterable[Site], gaps: list[ReportedGap]) -> list[tuple[str, str]]:
     """Return each rule that a final report breaks, with its description."""
-    cases = [GapComparison(site, gaps) for site in sites]
-    return [
-        (rule, f"{case.site.name}: {text}")
-        for case in cases
-        for rule, test in (rules or RULES).items()
-        for text in test(case)
-    ]
+    return [each for site in sites for each in broken_rules(RULES, site, GapComparison(site, gaps))]
 
 
 def check_interim(site: Site, gaps: list[ReportedGap]) -> list[tuple[str, str]]:

@@ -45,7 +45,7 @@ and sent with best effort. An event with `began` ends an interval. `wall_ns` is 
 import re
 import zlib
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
@@ -293,3 +293,12 @@ class Site:
 def totals_of(exited: Event) -> str:
     """Return the line in which a bridge that has exited lists its counts."""
     return "".join(re.findall(r"^stopped: .*", exited["log"], re.M))
+
+
+def broken_rules(
+    rules: Mapping[str, Callable[[Any], Iterable[str]]], site: Site, subject: object
+) -> list[tuple[str, str]]:
+    """Apply rules to a site or to a view of it. Return each broken one with its description."""
+    return [
+        (rule, f"{site.name}: {text}") for rule, test in rules.items() for text in test(subject)
+    ]

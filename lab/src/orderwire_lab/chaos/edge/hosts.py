@@ -8,9 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from orderwire_lab.chaos.edge import host_clock
-from orderwire_lab.chaos.pubsub.journal import Journal
-from orderwire_lab.chaos.pubsub.network import HostNetwork
-from orderwire_lab.chaos.pubsub.plan import SERVER
+from orderwire_lab.chaos.journal import Journal
+from orderwire_lab.chaos.network import SERVER, HostNetwork
 
 _FIRST_UPTIME_NS = 20 * 10**9
 _WITH_BOOT_ID = 'mount -n --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'

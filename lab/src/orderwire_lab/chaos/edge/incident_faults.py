@@ -14,7 +14,7 @@ from orderwire_lab.chaos.edge.robot_faults import without_address
 from orderwire_lab.chaos.edge.ros import LEASE_S
 from orderwire_lab.chaos.edge.sites import Sites
 from orderwire_lab.chaos.edge.window_faults import SETTLE_S
-from orderwire_lab.chaos.pubsub.plan import Fault
+from orderwire_lab.chaos.rounds import Fault
 
 _INCARNATIONS = 3
 _OFFLINE_SHARE = 0.3

@@ -12,8 +12,8 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer
 from orderwire_lab.chaos.edge.deployment import EdgeDeployment
 from orderwire_lab.chaos.edge.plan import MESSAGE_ID, EdgePlan
 from orderwire_lab.chaos.edge.sites import StuckError
-from orderwire_lab.chaos.pubsub.journal import Journal
-from orderwire_lab.chaos.pubsub.plan import SERVER
+from orderwire_lab.chaos.journal import Journal
+from orderwire_lab.chaos.network import SERVER
 
 RETENTION_S = 120.0
 """Time for a retention check. The broker has one every 30 s, counted from its start."""

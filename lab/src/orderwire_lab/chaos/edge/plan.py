@@ -7,7 +7,8 @@ from itertools import product
 import msgspec
 
 from orderwire.base import stream
-from orderwire_lab.chaos.pubsub.plan import SERVER, Fault
+from orderwire_lab.chaos.network import SERVER
+from orderwire_lab.chaos.rounds import Fault, weighted
 
 ROBOT = "robot"
 PLANT = "plant"
@@ -203,7 +204,7 @@ def _draw_others(seed: int, number: int, kinds: Sequence[str]) -> EdgePlan:
     faults: dict[tuple[str, str], Fault] = {}
     for kind in chosen:
         host = chance.choice(HOSTS[kind])
-        (bounds,) = chance.choices(list(_DURATIONS_S), list(_DURATIONS_S.values()))
+        bounds = weighted(chance, _DURATIONS_S)
         start_s = round(chance.uniform(0.5, 4), 1)
         duration_s = round(chance.uniform(*bounds), 1)
         fault = Fault(kind, host, start_s, duration_s, chance.getrandbits(32))

@@ -19,7 +19,7 @@ from orderwire.kafka.generated import headers, produce
 from orderwire.kafka.parts import Buffer
 from orderwire.net.accepting import accept_no_more
 from orderwire_lab.chaos.edge.plan import MESSAGE_ID
-from orderwire_lab.chaos.pubsub.journal import Journal
+from orderwire_lab.chaos.journal import Journal
 
 _PRODUCE = API_BY_KEY[ApiKey.PRODUCE]
 _LENGTH_BYTES = 4

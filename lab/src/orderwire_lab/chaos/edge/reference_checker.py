@@ -17,7 +17,7 @@ the subscriber on the robot got. These rules add:
 from collections.abc import Callable, Iterable, Iterator
 
 from orderwire_lab.chaos.edge.checker import is_near_downtime
-from orderwire_lab.chaos.edge.history import CLOCK_S, Event, Site
+from orderwire_lab.chaos.edge.history import CLOCK_S, Event, Site, broken_rules
 from orderwire_lab.chaos.edge.plan import CALIBRATION, WATCHDOG
 
 _ARRIVAL_S = 3.0
@@ -102,9 +102,4 @@ RULES: dict[str, Callable[[Site], Iterator[str]]] = {
 
 def check(sites: Iterable[Site]) -> list[tuple[str, str]]:
     """Return each broken rule with its description."""
-    return [
-        (rule, f"{site.name}: {text}")
-        for site in sites
-        for rule, test in RULES.items()
-        for text in test(site)
-    ]
+    return [each for site in sites for each in broken_rules(RULES, site, site)]

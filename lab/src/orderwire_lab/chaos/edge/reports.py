@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import sys
 import time
 from collections import defaultdict
 from datetime import datetime
@@ -12,7 +11,8 @@ from orderwire.net.child_process import log_tail
 from orderwire.server.service import ORDERWIRE
 from orderwire_lab.chaos.edge.gap_checker import TRUSTED, ReportedGap
 from orderwire_lab.chaos.edge.sites import StuckError
-from orderwire_lab.chaos.pubsub.servers import ChaosServers
+from orderwire_lab.chaos.processes import module_command
+from orderwire_lab.chaos.servers import ChaosServers
 
 _COMMAND_S = 300.0
 _UNREAD_STATUS = "cannot read status records"
@@ -70,13 +70,7 @@ class Reports:
 
     async def recomputed(self) -> GapListing:
         """Have Spark recompute the gaps from the tables. The assumptions are the stored ones."""
-        command = [
-            sys.executable,
-            "-P",
-            "-m",
-            "orderwire_lab.chaos.edge.recompute",
-            str(self._lake),
-        ]
+        command = module_command("edge.recompute", str(self._lake))
         report = await self._run("recomputed-gaps", command)
         trusted = [gap for gap in (await self.stored()).gaps if gap.state == TRUSTED]
         return GapListing(report.gaps + trusted, None)

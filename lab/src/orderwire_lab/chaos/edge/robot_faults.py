@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from orderwire_lab.chaos.edge.sites import LONG_CUT_S, NOTICE_S, Sites
-from orderwire_lab.chaos.pubsub.plan import Fault
+from orderwire_lab.chaos.rounds import Fault
 
 _OFFLINE_MIN_S = 3.0
 """The camera's writer keeps its frames for half as long."""

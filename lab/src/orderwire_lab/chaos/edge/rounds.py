@@ -21,9 +21,8 @@ from orderwire_lab.chaos.edge.robot_faults import boot_offline
 from orderwire_lab.chaos.edge.saved_windows import save_windows
 from orderwire_lab.chaos.edge.silent_faults import RemovalFault
 from orderwire_lab.chaos.edge.sites import Sites, StuckError
-from orderwire_lab.chaos.pubsub.checker import PubsubViolation
-from orderwire_lab.chaos.rounds import RoundResult
-from orderwire_lab.chaos.waiting import ChaosFailed
+from orderwire_lab.chaos.errors import ChaosFailed
+from orderwire_lab.chaos.rounds import RoundResult, Violation
 
 _POLL_S = 1.0
 _SHOWN_LINES_MAX = 40
@@ -38,9 +37,8 @@ class EdgeRound:
         self._began = time.monotonic()
         self._folder = deployment.servers.folder / plan.name
         self._sites = Sites(plan, deployment.servers, self._folder, slot)
-        (self._folder / "plan.json").write_bytes(msgspec.json.encode(plan))
         self._log = LogObserver(plan, deployment, self._sites.journal)
-        self._violations: list[PubsubViolation] = []
+        self._violations: list[Violation] = []
         self._rows: list[LakeRow] = []
         self._gaps: list[ReportedGap] = []
         self._removals = {
@@ -57,7 +55,7 @@ class EdgeRound:
         try:
             yield
         except* StuckError as errors:
-            self._violations += [PubsubViolation("recovery", str(each)) for each in _leaves(errors)]
+            self._violations += [("recovery", str(each)) for each in _leaves(errors)]
         except* ChaosFailed as errors:
             raise _leaves(errors)[0] from None
 
@@ -128,8 +126,7 @@ class EdgeRound:
             with self._recovering():
                 await self._wait_for_gaps()
                 self._check_gaps(found)
-        self._violations += [PubsubViolation(*each) for each in checker.check(found, self._rows)]
-        self._violations += [PubsubViolation(*each) for each in reference_checker.check(found)]
+        self._violations += checker.check(found, self._rows) + reference_checker.check(found)
         if self._violations:
             self.diagnosis = keep_evidence(
                 self._folder, found, self._rows, self._gaps, self._violations
@@ -139,7 +136,6 @@ class EdgeRound:
             await self._deployment.servers.admin("delete-prefixed", topics)
         return RoundResult(
             number=plan.number,
-            encrypted=False,
             faults=plan.faults,
             seconds=round(time.monotonic() - self._began, 1),
             counts=_counts(found) | _gap_counts(self._gaps),
@@ -170,7 +166,7 @@ class EdgeRound:
         for site in sites:
             for losses in self._deployment.reports.losses[site.prefix]:
                 found = found or gap_checker.check_interim(site, list(losses))
-        self._violations += [PubsubViolation(*each) for each in found]
+        self._violations += found
 
     async def _wait_for_tables(self) -> None:
         began = time.monotonic()
@@ -206,16 +202,16 @@ def keep_evidence(
     sites: list[Site],
     rows: list[LakeRow],
     gaps: list[ReportedGap],
-    violations: list[PubsubViolation],
+    violations: list[Violation],
 ) -> str:
     """Save an invalid round's rows and timeline, and return the part to print."""
     timelines = {site.name: gap_checker.explain(site, gaps) for site in sites}
     (folder / "rows.json").write_bytes(msgspec.json.encode(rows))
-    shown = [f"{each.rule}: {each.text}" for each in violations]
+    shown = [f"{rule}: {text}" for rule, text in violations]
     for name, lines in timelines.items():
         path = folder / f"{name}-timeline.txt"
         path.write_text("".join(f"{line}\n" for line in lines))
-        if any(name in each.text for each in violations):
+        if any(name in text for _, text in violations):
             shown += lines[:_SHOWN_LINES_MAX]
             if len(lines) > _SHOWN_LINES_MAX:
                 shown.append(f"the rest is in {path}")

@@ -13,7 +13,8 @@ from orderwire.base import stream
 from orderwire_lab.chaos.edge.history import STATUS_S, LakeRow, Site
 from orderwire_lab.chaos.edge.proxy import Proxy
 from orderwire_lab.chaos.edge.sites import Sites
-from orderwire_lab.chaos.pubsub.plan import SERVER, Fault
+from orderwire_lab.chaos.network import SERVER
+from orderwire_lab.chaos.rounds import Fault
 
 _STUCK_KILOBITS, _STUCK_BYTES = 200, 450_000
 """An uplink and a sample whose upload outlasts several status records."""

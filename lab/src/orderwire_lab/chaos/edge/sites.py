@@ -3,8 +3,6 @@
 import asyncio
 import json
 import signal
-import subprocess
-import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable
@@ -32,9 +30,8 @@ from orderwire_lab.chaos.edge.plan import (
     WINDOW_S,
     EdgePlan,
 )
-from orderwire_lab.chaos.processes import destroy, exited, suspended
-from orderwire_lab.chaos.pubsub.journal import Journal, Journals
-from orderwire_lab.chaos.pubsub.servers import ChaosServers
+from orderwire_lab.chaos.processes import exited, module_command, suspended
+from orderwire_lab.chaos.servers import ChaosServers, Process, RoundProcesses
 from orderwire_lab.chaos.waiting import until
 
 WAIT_S = 60.0
@@ -53,14 +50,12 @@ _PATTERNS = {
 }
 """Before and after a change."""
 
-Process = subprocess.Popen[bytes]
-
 
 class StuckError(Exception):
     """An awaited event of a round has not happened in time."""
 
 
-class Sites:
+class Sites(RoundProcesses):
     """Starts, commands and stops the processes, and collects their events."""
 
     def __init__(self, plan: EdgePlan, servers: ChaosServers, folder: Path, slot: int) -> None:
@@ -68,12 +63,8 @@ class Sites:
 
         Rounds that run at the same time have different slots, and so different hosts.
         """
-        folder.mkdir()
+        super().__init__(plan, servers, folder)
         self.plan = plan
-        self.servers = servers
-        self.folder = folder
-        self.journal = Journal(folder, "run")
-        self.events = Journals(folder).read
         self.hosts = {
             site: SiteHost(site, f"{site}{slot}", servers.network, folder) for site in plan.sites
         }
@@ -83,32 +74,21 @@ class Sites:
         self._running: dict[tuple[str, str], tuple[Process, Path]] = {}
         """By site and program, its process and its log file."""
         self._starts: Counter[tuple[str, str]] = Counter()
-        self._started: list[Process] = []
 
     def _spawn(
-        self,
-        site: str,
-        what: str,
-        command: list[str],
-        on: str = "",
-        cyclone: str = "",
-        **options: Any,
+        self, site: str, what: str, command: list[str], on: str = "", cyclone: str = ""
     ) -> Process:
         """Start a process on its site's host, or `on` another."""
         self._starts[site, what] += 1
         log = self.folder / f"{site}-{what}-{self._starts[site, what]}.log"
         host = self.hosts[site]
-        process: Process = self.servers.spawn(
-            on or host.name, command, log, more=host.environment(cyclone), **options
-        )
+        process = self.spawn(on or host.name, command, log, host.environment(cyclone))
         self._running[site, what] = process, log
-        self._started.append(process)
         return process
 
     def start_viewer(self, site: str, host: str, spec: str) -> Process:
         """Start a live reader of a site, which waits for commands."""
-        command = [sys.executable, "-P", "-m", "orderwire_lab.chaos.edge.viewer", spec]
-        return self._spawn(site, "viewer", command, host, stdin=subprocess.PIPE, bufsize=0)
+        return self._spawn(site, "viewer", module_command("edge.viewer", spec), host)
 
     def start_device(self, site: str) -> None:
         """Start a device, which waits for commands."""
@@ -119,10 +99,9 @@ class Sites:
         self._start_publisher(site, name, "node")
 
     def _start_publisher(self, site: str, name: str, module: str, *more: str) -> None:
-        command = [sys.executable, "-P", "-m", f"orderwire_lab.chaos.edge.{module}"]
-        command += [site, str(self.folder), str(self.hosts[site].dds_domain), *more]
+        arguments = site, str(self.folder), str(self.hosts[site].dds_domain), *more
         cyclone = ros.ON_ALL_INTERFACES if self.plan.has_subscriber(site) else ""
-        self._spawn(site, name, command, cyclone=cyclone, stdin=subprocess.PIPE, bufsize=0)
+        self._spawn(site, name, module_command(f"edge.{module}", *arguments), cyclone=cyclone)
 
     async def stop_node(self, site: str, name: str, *, kill: bool = False) -> None:
         """Let a node leave DDS in order, or kill it."""
@@ -254,13 +233,11 @@ class Sites:
     ) -> dict[str, Any] | None:
         """Return a bridge's first status from now on that `holds` accepts, or `None` on timeout."""
         now = time.monotonic()
-        found = list[dict[str, Any]]()
 
-        def arrived() -> bool:
-            found.extend(e for e in self.of(site, "status") if e["began"] > now and holds(e))
-            return bool(found)
+        def first() -> dict[str, Any] | None:
+            return next((e for e in self.of(site, "status") if e["began"] > now and holds(e)), None)
 
-        return found[0] if await until(arrived, seconds, pause_s=0.1) else None
+        return await until(first, seconds, pause_s=0.1) or None
 
     async def _require(
         self, site: str, holds: Callable[[dict[str, Any]], object]
@@ -310,7 +287,7 @@ class Sites:
 
         uploaded = [topic for topic in TOPICS[site] if (site, topic) != (BLACK_BOX, CAMERA)]
         wanted = latest("publish")
-        return await until(arrived, seconds, pause_s=0.25)
+        return bool(await until(arrived, seconds, pause_s=0.25))
 
     async def catch_up(self, site: str) -> None:
         """Wait until a site's present backlog is in the log."""
@@ -346,9 +323,3 @@ class Sites:
         await asyncio.gather(
             *(self.stop_bridge(s) for s, what in [*self._running] if what == "bridge")
         )
-
-    def destroy(self) -> None:
-        """Kill all processes."""
-        for process in self._started:
-            destroy(process)
-        self._started.clear()

@@ -14,7 +14,7 @@ import msgspec
 import orderwire as ow
 from orderwire.sync import Participant, Reader
 from orderwire_lab.chaos.edge.plan import MESSAGE_ID
-from orderwire_lab.chaos.pubsub.journal import Journal
+from orderwire_lab.chaos.journal import Journal
 
 _QUEUE_SAMPLES = 2
 

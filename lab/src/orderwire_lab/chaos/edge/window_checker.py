@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from orderwire_lab.chaos.edge import gap_checker
 from orderwire_lab.chaos.edge.gap_checker import MARGIN_S, GapComparison, ReportedGap
-from orderwire_lab.chaos.edge.history import CLOCK_S, Site
+from orderwire_lab.chaos.edge.history import CLOCK_S, Site, broken_rules
 from orderwire_lab.chaos.edge.plan import ALARM, CALIBRATION, CAMERA, WINDOW_S
 
 _UNREQUESTED = "kept", "overwritten"
@@ -162,8 +162,10 @@ RULES: dict[str, Callable[[GapComparison], Iterator[str]]] = gap_checker.RULES |
 
 def check(sites: Iterable[Site], gaps: list[ReportedGap]) -> list[tuple[str, str]]:
     """As `gap_checker.check`, for sites with and without a ring."""
-    return [
-        found
-        for site in sites
-        for found in gap_checker.check([site], gaps, RULES if site.has_ring else None)
-    ]
+    found = []
+    for site in sites:
+        if site.has_ring:
+            found += broken_rules(RULES, site, GapComparison(site, gaps))
+        else:
+            found += gap_checker.check([site], gaps)
+    return found

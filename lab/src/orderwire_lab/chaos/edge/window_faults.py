@@ -9,7 +9,7 @@ from orderwire.base import NS_PER_MS, stream
 from orderwire_lab.chaos.edge.damage import corrupt
 from orderwire_lab.chaos.edge.plan import ALARM, BLACK_BOX, WINDOW_S
 from orderwire_lab.chaos.edge.sites import Sites, StuckError
-from orderwire_lab.chaos.pubsub.plan import Fault
+from orderwire_lab.chaos.rounds import Fault
 
 _INTERRUPTIONS = ("none", "stop", "kill", "reboot", "corrupt")
 _TURN_FRAMES = 60

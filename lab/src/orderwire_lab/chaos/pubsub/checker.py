@@ -85,7 +85,7 @@ from collections.abc import Callable, Iterable, Iterator
 from graphlib import CycleError, TopologicalSorter
 from itertools import combinations, pairwise
 from operator import itemgetter
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 Event: TypeAlias = dict[str, Any]
 SampleId: TypeAlias = tuple[str, int]
@@ -101,13 +101,6 @@ _CAUSAL_ORDERS = ("causal", "published", "total")
 _ANY_ORDER = "any order"
 """The ordering domain under which `on_drop` reports a reader without `order=`."""
 _SHOWN_MAX = 6
-
-
-class PubsubViolation(NamedTuple):
-    """A broken rule."""
-
-    rule: str
-    text: str
 
 
 class RoundHistory:
@@ -740,6 +733,6 @@ EVENTUAL = (
 """Rules that further events can still satisfy."""
 
 
-def check(history: RoundHistory) -> list[PubsubViolation]:
-    """Return the violations of all rules."""
-    return [PubsubViolation(name, text) for name, rule in RULES.items() for text in rule(history)]
+def check(history: RoundHistory) -> list[tuple[str, str]]:
+    """Return each broken rule with its description."""
+    return [(name, text) for name, rule in RULES.items() for text in rule(history)]

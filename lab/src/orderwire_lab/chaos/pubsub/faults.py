@@ -8,13 +8,15 @@ from itertools import combinations
 from random import Random
 
 from orderwire.spool.upload.appender import PARTITIONS_S
+from orderwire_lab.chaos.admin import SURVIVOR
+from orderwire_lab.chaos.network import SERVER
 from orderwire_lab.chaos.processes import send_signal, suspended
 from orderwire_lab.chaos.pubsub import scenes
-from orderwire_lab.chaos.pubsub.admin import SURVIVOR
 from orderwire_lab.chaos.pubsub.member import REFUSED_BYTES
 from orderwire_lab.chaos.pubsub.members import MemberProcesses
-from orderwire_lab.chaos.pubsub.plan import DURABILITIES, MEMBERS, SCENES, SERVER, Fault, PubsubPlan
-from orderwire_lab.chaos.pubsub.servers import BROKERS
+from orderwire_lab.chaos.pubsub.plan import DURABILITIES, MEMBERS, SCENES, PubsubPlan
+from orderwire_lab.chaos.rounds import Fault
+from orderwire_lab.chaos.servers import BROKERS
 from orderwire_lab.chaos.waiting import until
 
 _CHILD_S = 90.0

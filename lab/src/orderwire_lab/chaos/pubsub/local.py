@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from orderwire_lab.chaos.pubsub.journal import Journal
+from orderwire_lab.chaos.journal import Journal
 
 _CREDENTIALS = struct.Struct("iII")
 _PEER_CREDENTIALS = getattr(socket, "SO_PEERCRED", 0)

@@ -30,10 +30,11 @@ import msgspec
 import orderwire as ow
 import orderwire.sync
 from orderwire.net.clock import GroupClock
-from orderwire_lab.chaos.pubsub.journal import Journal
+from orderwire_lab.chaos.journal import Journal, LogListener
 from orderwire_lab.chaos.pubsub.local import KeptViews, is_shared, unix_peers
 from orderwire_lab.chaos.pubsub.plan import MEMBERS, PubsubPlan, TopicPlan
 from orderwire_lab.chaos.pubsub.transfers import TransferCommands
+from orderwire_lab.chaos.rounds import weighted
 
 EXIT_REJOIN = 3
 """The participant could not join or was excluded from discovery, so it needs a restart."""
@@ -114,10 +115,6 @@ def _options(spec: MemberSpec) -> dict[str, Any]:
 
 def _crc(data: bytes | memoryview, key: bytes | None, headers: Mapping[str, bytes] | None) -> int:
     return zlib.crc32(repr((key, sorted((headers or {}).items()))).encode(), zlib.crc32(data))
-
-
-def _pick(rng: Random, weights: dict[int, int]) -> int:
-    return rng.choices(list(weights), list(weights.values()))[0]
 
 
 def _describe(channel: TopicPlan) -> dict[str, Any]:
@@ -222,7 +219,7 @@ class _Flow:
                 for topic in channel.topics:
                     await self.write([0], topic)
             else:
-                sizes = [_pick(rng, _SIZES) for _ in range(_pick(rng, _BURSTS))]
+                sizes = [weighted(rng, _SIZES) for _ in range(weighted(rng, _BURSTS))]
                 if channel.durability == "persistent":
                     limit = _TOTAL_BYTES_MAX if channel.order == "total" else _PERSISTENT_BYTES_MAX
                     sizes = [min(size, limit) for size in sizes]
@@ -638,12 +635,11 @@ class _Member:
 def _child(spec: MemberSpec, channel: TopicPlan, source: _Source, warned: Any) -> None:
     """An unclosed participant must flush at exit, or log that samples are unacknowledged."""
 
-    class Watch(logging.Handler):
-        def emit(self, record: logging.LogRecord) -> None:
-            if "acknowledged" in record.getMessage():
-                warned.set()
+    def watch(text: str) -> None:
+        if "acknowledged" in text:
+            warned.set()
 
-    logging.getLogger().addHandler(Watch(logging.WARNING))
+    logging.getLogger().addHandler(LogListener(watch, logging.WARNING))
     try:
         source.open(ow.sync.Participant(f"child@{spec.name}", **_options(spec)), channel)
     except (TimeoutError, ConnectionError, ow.MembershipLostError):
@@ -653,24 +649,18 @@ def _child(spec: MemberSpec, channel: TopicPlan, source: _Source, warned: Any) -
         source.writers[topic].write(source.sample(topic, 0, None, None))
 
 
-class _Holes(logging.Handler):
-    """Records an error if a reader finds a hole that no layer had reported."""
-
-    def __init__(self, journal: Journal) -> None:
-        super().__init__(logging.WARNING)
-        self._journal = journal
-
-    def emit(self, record: logging.LogRecord) -> None:
-        if _HOLE_WARNING.search(text := record.getMessage()):
-            self._journal.record("error", text=text)
-
-
 def main() -> None:
     """Run one member."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     spec = msgspec.json.decode(sys.argv[1], type=MemberSpec)
     journal = Journal(Path(spec.folder), f"{spec.name}.{spec.incarnation}")
-    logging.getLogger().addHandler(_Holes(journal))
+
+    def watch_holes(text: str) -> None:
+        """Record an error if a reader finds a hole that no layer had reported."""
+        if _HOLE_WARNING.search(text):
+            journal.record("error", text=text)
+
+    logging.getLogger().addHandler(LogListener(watch_holes, logging.WARNING))
 
     async def run() -> None:
         try:

@@ -1,8 +1,6 @@
 """The member processes of one round."""
 
 import json
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -12,33 +10,27 @@ from typing import Any
 import msgspec
 
 from orderwire.net.child_process import reap
-from orderwire_lab.chaos.processes import destroy, suspended
-from orderwire_lab.chaos.pubsub.journal import Journal, Journals
+from orderwire_lab.chaos.processes import module_command, suspended
 from orderwire_lab.chaos.pubsub.member import EXIT_REJOIN, MemberSpec
 from orderwire_lab.chaos.pubsub.plan import MEMBERS, PubsubPlan
-from orderwire_lab.chaos.pubsub.servers import ChaosServers
+from orderwire_lab.chaos.servers import ChaosServers, Process, RoundProcesses
 from orderwire_lab.chaos.waiting import until
 
 _CLOSE_S = 60.0
 
 
-class MemberProcesses:
+class MemberProcesses(RoundProcesses):
     """Starts, commands and restarts the members, and collects their events."""
 
     def __init__(self, plan: PubsubPlan, servers: ChaosServers, folder: Path) -> None:
-        folder.mkdir()
+        super().__init__(plan, servers, folder)
         self.plan = plan
-        self.servers = servers
-        self.journal = Journal(folder, "run")
-        self.events = Journals(folder).read
         self.wall_offsets_s: dict[str, float] = {}
-        self._folder = folder
         self._written: list[str] = []
-        self._running: dict[str, subprocess.Popen[bytes]] = {}
+        self._running: dict[str, Process] = {}
         """The latest incarnation of each name."""
-        self._namesakes: dict[str, subprocess.Popen[bytes]] = {}
+        self._namesakes: dict[str, Process] = {}
         """The earlier incarnations that still run, by their name in the history."""
-        self._started: list[subprocess.Popen[bytes]] = []
         self._incarnations: Counter[str] = Counter()
 
     def process(self, name: str) -> str:
@@ -50,19 +42,17 @@ class MemberProcesses:
         self._incarnations[name] += 1
         options, offset_s = self.servers.participant_options(name), self.wall_offsets_s.get(name, 0)
         resumes = not any(each.startswith(f"{name}.") for each in self._namesakes)
-        incarnation, folder = self._incarnations[name], str(self._folder)
+        incarnation, folder = self._incarnations[name], str(self.folder)
         spec = MemberSpec(name, incarnation, self.plan, folder, options, offset_s, resumes)
-        module = (sys.executable, "-P", "-m", "orderwire_lab.chaos.pubsub.member")
-        command = [*module, msgspec.json.encode(spec).decode()]
-        log = self._folder / f"{self.process(name)}.log"
+        command = module_command("pubsub.member", msgspec.json.encode(spec).decode())
+        log = self.folder / f"{self.process(name)}.log"
         # Without namespaces, only this variable keeps a member on the network.
         allowed = self.servers.network.isolated or name in self.plan.local
         more, host = {"ORDERWIRE_LOCAL_LINK": str(int(allowed))}, self.plan.host_of(name)
-        process = self.servers.spawn(host, command, log, more, stdin=subprocess.PIPE, bufsize=0)
+        process = self.spawn(host, command, log, more)
         fields = {"name": name, "host": host, "pid": process.pid}
         self.journal.record("started", process=self.process(name), **fields)
         self._running[name] = process
-        self._started.append(process)
         self.send(name, "write", self._written)
 
     def start_namesake(self, name: str) -> str:
@@ -119,16 +109,15 @@ class MemberProcesses:
 
     def revive(self) -> None:
         """Restart the members that exited by themselves, but not their earlier incarnations."""
-        for earlier, process in list(self._namesakes.items()):
-            if (status := process.poll()) is not None:
-                if status != EXIT_REJOIN:
-                    self._failed(earlier, f"exited with status {status}")
-                del self._namesakes[earlier]
-                self.journal.record("gone", process=earlier)
-        for name, process in list(self._running.items()):
-            if (status := process.poll()) is not None:
-                if status != EXIT_REJOIN:
-                    self._failed(self.process(name), f"exited with status {status}")
+        for incarnation, process in self._processes().items():
+            if (status := process.poll()) is None:
+                continue
+            if status != EXIT_REJOIN:
+                self._failed(incarnation, f"exited with status {status}")
+            if self._namesakes.pop(incarnation, None):
+                self.journal.record("gone", process=incarnation)
+            else:
+                name, _, _ = incarnation.partition(".")
                 self.kill(name)
                 self.start(name)
 
@@ -141,10 +130,10 @@ class MemberProcesses:
         """Let the members close their participants."""
         await self._close(self._processes())
 
-    def _processes(self) -> dict[str, subprocess.Popen[bytes]]:
+    def _processes(self) -> dict[str, Process]:
         return self._namesakes | {self.process(name): each for name, each in self._running.items()}
 
-    async def _close(self, processes: dict[str, subprocess.Popen[bytes]]) -> None:
+    async def _close(self, processes: dict[str, Process]) -> None:
         for process in processes.values():
             assert process.stdin is not None
             process.stdin.close()
@@ -152,11 +141,6 @@ class MemberProcesses:
         for name, process in processes.items():
             if (status := process.poll()) not in (0, EXIT_REJOIN):
                 self._failed(name, f"exited with status {status}" if status else "does not close")
-
-    def destroy(self) -> None:
-        """Kill all members and their children."""
-        for process in self._started:
-            destroy(process)
 
     def _failed(self, process: str, text: str) -> None:
         self.journal.record("error", process=process, text=text)

@@ -6,9 +6,9 @@ from random import Random
 import msgspec
 
 from orderwire.base import stream
+from orderwire_lab.chaos.rounds import Fault, weighted
 
 MEMBERS = ("ana", "ben", "carl", "dora")
-SERVER = "server"
 ORDERS = ("unordered", "fifo", "causal", "published", "total")
 DURABILITIES = ("volatile", "transient", "persistent")
 TOPICS_PER_CHANNEL = 2
@@ -59,16 +59,6 @@ class TopicPlan(msgspec.Struct, frozen=True):
     def topics(self) -> list[str]:
         """The topic names."""
         return [f"{self.name}/{index}" for index in range(TOPICS_PER_CHANNEL)]
-
-
-class Fault(msgspec.Struct, frozen=True):
-    """One fault. `seed` decides its details."""
-
-    kind: str
-    member: str
-    start_s: float
-    seconds: float
-    seed: int
 
 
 class PubsubPlan(msgspec.Struct, frozen=True):
@@ -174,9 +164,8 @@ def _with_following(channel: TopicPlan, rng: Random) -> TopicPlan:
 
 
 def _fault(rng: Random, kind: str) -> Fault:
-    ranges = list(_DURATIONS_S)
-    (limits,) = rng.choices(ranges, list(_DURATIONS_S.values()))
+    limits = weighted(rng, _DURATIONS_S)
     if kind not in ("stop", "block", "cut"):
-        limits = ranges[0]
+        limits = min(_DURATIONS_S)
     start_s, seconds = round(rng.uniform(0.5, 2.5), 1), round(rng.uniform(*limits), 1)
     return Fault(kind, rng.choice(MEMBERS), start_s, seconds, rng.getrandbits(32))

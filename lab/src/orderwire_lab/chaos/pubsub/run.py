@@ -3,7 +3,6 @@
 import asyncio
 import math
 import shutil
-import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -12,8 +11,11 @@ from pathlib import Path
 
 import msgspec
 
-from orderwire_lab.chaos.pubsub import checker, network
-from orderwire_lab.chaos.pubsub.checker import PubsubViolation, RoundHistory
+from orderwire_lab.chaos import network
+from orderwire_lab.chaos.errors import ChaosFailed
+from orderwire_lab.chaos.network import SERVER
+from orderwire_lab.chaos.pubsub import checker
+from orderwire_lab.chaos.pubsub.checker import RoundHistory
 from orderwire_lab.chaos.pubsub.faults import inject, kafka_topics
 from orderwire_lab.chaos.pubsub.members import MemberProcesses
 from orderwire_lab.chaos.pubsub.plan import (
@@ -22,13 +24,17 @@ from orderwire_lab.chaos.pubsub.plan import (
     MEMBERS,
     NETWORK_FAULTS,
     SCENES,
-    SERVER,
     PubsubPlan,
     draw,
 )
-from orderwire_lab.chaos.pubsub.servers import ChaosServers
-from orderwire_lab.chaos.rounds import Result, RoundResult, Settings, available, describe
-from orderwire_lab.chaos.waiting import ChaosFailed, until
+from orderwire_lab.chaos.rounds import (
+    RoundResult,
+    Run,
+    Violation,
+    describe,
+)
+from orderwire_lab.chaos.servers import ChaosServers
+from orderwire_lab.chaos.waiting import until
 
 SETTLE_S = 60.0
 """Time for the members to match, to reconnect after the faults, and to catch up."""
@@ -38,16 +44,13 @@ _RECONNECT_S = 2.0
 _LARGE_BYTES = 64_000
 
 
-def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Result:
-    """Run the rounds. The histories and logs of invalid rounds stay in `folder`."""
-    problem = network.obstacle()
-    obstacles = dict.fromkeys(NETWORK_FAULTS, problem)
-    kinds, skipped = available(settings.faults, obstacles.get, progress)
-    result = Result(rounds=[], skipped=skipped, odd=[])
-    deadline = time.monotonic() + settings.seconds_max
+def play(run: Run[RoundResult]) -> None:
+    """Run the rounds. The histories and logs of invalid rounds stay in the run's folder."""
+    settings, problem = run.settings, network.obstacle()
+    kinds = run.available(dict.fromkeys(NETWORK_FAULTS, problem).get)
 
     async def deployment(plans: Sequence[PubsubPlan], *, encrypted: bool) -> None:
-        own = folder.absolute() / ("encrypted" if encrypted else "plain")
+        own = run.folder / ("encrypted" if encrypted else "plain")
         own.mkdir(parents=True)
         with ExitStack() as stack:
             hosts = network.HostNetwork((SERVER, *MEMBERS), stack, isolated=problem is None)
@@ -55,45 +58,29 @@ def run(settings: Settings, folder: Path, progress: Callable[[str], None]) -> Re
             try:
                 await servers.start()
                 for plan in plans:
-                    kept = folder.absolute() / f"round-{plan.number}"
-                    outcome = await _round(plan, servers, kept)
-                    result.rounds.append(outcome)
-                    progress(describe(outcome))
-                    if time.monotonic() > deadline:
+                    outcome = await _round(plan, servers, run.folder / f"round-{plan.number}")
+                    run.rounds.append(outcome)
+                    run.progress(describe(outcome))
+                    if run.is_late:
                         break
             except ChaosFailed as error:
-                result.odd.append(f"the {own.name} deployment failed: {error}")
+                run.odd.append(f"the {own.name} deployment failed: {error}")
             finally:
                 await servers.stop()
 
-    async def both() -> None:
-        plans: dict[bool, list[PubsubPlan]] = {}
-        for number in settings.numbers:
-            encrypted = {"on": True, "off": False, "both": number % 2 == 0}[settings.encryption]
-            plan = draw(settings.seed, number, kinds)
-            if sys.platform != "linux":  # Other systems have no local links.
-                plan = msgspec.structs.replace(plan, local=[])
-            plans.setdefault(encrypted, []).append(plan)
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(deployment(own, encrypted=on)) for on, own in plans.items()]
-
-            def interrupt() -> None:
-                result.odd.append("the run was interrupted")
-                for task in tasks:
-                    task.cancel()
-
-            for stop in (signal.SIGINT, signal.SIGTERM):
-                asyncio.get_running_loop().add_signal_handler(stop, interrupt)
-
-    asyncio.run(both())
-    result.rounds.sort(key=lambda each: each.number)
-    return result
+    plans: dict[bool, list[PubsubPlan]] = {}
+    for number in settings.numbers:
+        encrypted = {"on": True, "off": False, "both": number % 2 == 0}[settings.encryption]
+        plan = draw(settings.seed, number, kinds)
+        if sys.platform != "linux":  # Other systems have no local links.
+            plan = msgspec.structs.replace(plan, local=[])
+        plans.setdefault(encrypted, []).append(plan)
+    run.play(*(deployment(own, encrypted=on) for on, own in plans.items()))
 
 
 async def _round(plan: PubsubPlan, servers: ChaosServers, folder: Path) -> RoundResult:
     began = time.monotonic()
     members = MemberProcesses(plan, servers, folder)
-    (folder / "plan.json").write_bytes(msgspec.json.encode(plan))
     try:
         violations = await _exercise(members)
         await members.close()
@@ -101,7 +88,7 @@ async def _round(plan: PubsubPlan, servers: ChaosServers, folder: Path) -> Round
         members.destroy()
     # Closing reports further drops, which must not excuse a loss, but it may also break a rule.
     history = RoundHistory(members.events())
-    final = [each for each in checker.check(history) if each.rule not in checker.EVENTUAL]
+    final = [(rule, text) for rule, text in checker.check(history) if rule not in checker.EVENTUAL]
     violations = list(dict.fromkeys(violations + final))
     if not violations:
         shutil.rmtree(folder)
@@ -143,8 +130,8 @@ def _overtaking(history: RoundHistory) -> int:
     return sum(each["at"] < map_at for each in history.in_transfer("taken", "poses"))
 
 
-async def _exercise(members: MemberProcesses) -> list[PubsubViolation]:
-    async def wait(problems: Callable[[], list[str]]) -> list[PubsubViolation]:
+async def _exercise(members: MemberProcesses) -> list[Violation]:
+    async def wait(problems: Callable[[], list[str]]) -> list[Violation]:
         texts: list[str] = []
 
         def solved() -> bool:
@@ -153,7 +140,7 @@ async def _exercise(members: MemberProcesses) -> list[PubsubViolation]:
             return not texts
 
         await until(solved, SETTLE_S, _POLL_S)
-        return [PubsubViolation("recovery", text) for text in texts]
+        return [("recovery", text) for text in texts]
 
     def unmatched() -> list[str]:
         for name in MEMBERS:
@@ -168,11 +155,11 @@ async def _exercise(members: MemberProcesses) -> list[PubsubViolation]:
 
     def settled() -> bool:
         found[:] = checker.check(RoundHistory(members.events()))
-        return not any(each.rule in checker.EVENTUAL for each in found)
+        return not any(rule in checker.EVENTUAL for rule, _ in found)
 
     plan = members.plan
     asked: set[str] = set()
-    found: list[PubsubViolation] = []
+    found: list[Violation] = []
     for name in MEMBERS:
         members.start(name)
     if violations := await wait(unmatched):

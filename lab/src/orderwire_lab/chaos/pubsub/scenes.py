@@ -8,8 +8,9 @@ from contextlib import ExitStack
 from random import Random
 
 from orderwire_lab.chaos.pubsub.members import MemberProcesses
-from orderwire_lab.chaos.pubsub.plan import MEMBERS, Fault
+from orderwire_lab.chaos.pubsub.plan import MEMBERS
 from orderwire_lab.chaos.pubsub.transfers import FIRST_WRITES, POSES
+from orderwire_lab.chaos.rounds import Fault
 from orderwire_lab.chaos.waiting import until
 
 _TRANSFER_S = 90.0

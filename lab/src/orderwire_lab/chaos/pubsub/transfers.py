@@ -7,7 +7,7 @@ from itertools import product
 from typing import Any
 
 import orderwire as ow
-from orderwire_lab.chaos.pubsub.journal import Journal
+from orderwire_lab.chaos.journal import Journal
 
 BULK_BYTES, BULK_SAMPLES = 60_000, 500
 """The transfer is larger than a send buffer."""

@@ -5,9 +5,11 @@ import json
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 
+from orderwire_lab.chaos.errors import ChaosFailed
 from orderwire_lab.chaos.namespaces import Namespace, NetworkSwitch, program, token_bucket
-from orderwire_lab.chaos.waiting import ChaosFailed
 
+SERVER = "server"
+"""The host of `orderwire up`."""
 _PROGRAMS = ("unshare", "nsenter", "ip", "nft", "tc")
 _OTHER_HALF = 0x80
 """The hosts begin in the lower half of their network."""

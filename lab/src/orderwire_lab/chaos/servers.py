@@ -1,25 +1,34 @@
-"""`orderwire up` as a child process, with access to its services for faults."""
+"""`orderwire up` as a child process, with access to its services, and a round's processes."""
 
 import json
 import os
 import secrets
 import signal
 import subprocess
-import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import psutil
 
 from orderwire.net.child_process import log_tail, reap, spawn
 from orderwire.server.service import ORDERWIRE
-from orderwire_lab.chaos.processes import command_of, cut_power, destroy, exited, send_signal
-from orderwire_lab.chaos.pubsub.network import HostNetwork
-from orderwire_lab.chaos.pubsub.plan import MEMBERS, SERVER
-from orderwire_lab.chaos.waiting import ChaosFailed, until
+from orderwire_lab.chaos.errors import ChaosFailed
+from orderwire_lab.chaos.journal import Journal, Journals
+from orderwire_lab.chaos.network import SERVER, HostNetwork
+from orderwire_lab.chaos.processes import (
+    command_of,
+    cut_power,
+    destroy,
+    exited,
+    module_command,
+    send_signal,
+)
+from orderwire_lab.chaos.waiting import until
 
+Process = subprocess.Popen[bytes]
 BROKERS = 3
 _START_S = 180.0
 _STOP_S = 60.0
@@ -46,7 +55,7 @@ class ChaosServers:
         self.folder = folder
         self._keys = folder / "keys"
         self._password = secrets.token_hex(16)
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: Process | None = None
         self._found: dict[str, str] = {"address": f"{network.addresses[SERVER]}:0"}
 
     @property
@@ -66,7 +75,7 @@ class ChaosServers:
         log: Path,
         more: Mapping[str, str] | None = None,
         **options: Any,
-    ) -> Any:
+    ) -> Process:
         """Start a process on a host, with `more` variables, invisible to other participants."""
         own = {
             key: value for key, value in os.environ.items() if not key.startswith("ORDERWIRE_UP")
@@ -85,7 +94,8 @@ class ChaosServers:
                 users.touch(0o600)
                 users.write_text(f"chaos={self._password}\n")
                 host = f"--host={self.network.addresses[SERVER]}"
-                await self._succeed([*ORDERWIRE, "certs", str(self._keys), SERVER, *MEMBERS, host])
+                names = self.network.addresses
+                await self._succeed([*ORDERWIRE, "certs", str(self._keys), *names, host])
             options = [f"--tls-{kind}={path}" for kind, path in self._credentials(SERVER).items()]
             options.append(f"--users={users}")
         options += [f"--data={self.folder / 'up'}", f"--listen={self._found['address']}"]
@@ -161,10 +171,9 @@ class ChaosServers:
         return list(held)
 
     async def admin(self, operation: str, topics: Sequence[str]) -> None:
-        """Run an operation of `orderwire_lab.chaos.pubsub.admin` on these Kafka topics."""
+        """Run an operation of `orderwire_lab.chaos.admin` on these Kafka topics."""
         settings = json.dumps({"bootstrap.servers": self.brokers} | self._kafka_security())
-        module = (sys.executable, "-P", "-m", "orderwire_lab.chaos.pubsub.admin")
-        await self._succeed([*module, settings, operation, *topics], operation)
+        await self._succeed(module_command("admin", settings, operation, *topics), operation)
 
     def participant_options(self, name: str) -> dict[str, Any]:
         """Return the arguments with which a member joins."""
@@ -194,3 +203,29 @@ class ChaosServers:
         status, _ = await self.run(command, log, _ADMIN_S)
         if status:
             raise ChaosFailed(f"{what} failed or took over {_ADMIN_S:g} s: {log_tail(log)[-300:]}")
+
+
+class RoundProcesses:
+    """The processes of one round, and their journals. Creates the round's folder."""
+
+    def __init__(self, plan: msgspec.Struct, servers: ChaosServers, folder: Path) -> None:
+        folder.mkdir()
+        (folder / "plan.json").write_bytes(msgspec.json.encode(plan))
+        self.servers = servers
+        self.folder = folder
+        self.journal = Journal(folder, "run")
+        self.events = Journals(folder).read
+        self._started: list[Process] = []
+
+    def spawn(
+        self, host: str, command: Sequence[str], log: Path, more: Mapping[str, str]
+    ) -> Process:
+        """Start a process on a host, with `more` variables and a pipe for its commands."""
+        process = self.servers.spawn(host, command, log, more, stdin=subprocess.PIPE, bufsize=0)
+        self._started.append(process)
+        return process
+
+    def destroy(self) -> None:
+        """Kill all processes and their children."""
+        while self._started:
+            destroy(self._started.pop(0))

@@ -1,9 +1,11 @@
-"""The history of a round: one file of JSON lines per process."""
+"""The history of a round or a test: one file of JSON lines per process."""
 
 import json
+import logging
 import os
 import time
 import weakref
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -35,9 +37,26 @@ class Journals:
         """Return the events up to now. Every event's causes are among them."""
         now = time.monotonic()
         for path in self._folder.glob("*.jsonl"):
-            with path.open("rb") as file:
-                file.seek(self._offsets.get(path, 0))
-                *lines, partial = file.read().split(b"\n")
-                self._offsets[path] = file.tell() - len(partial)
+            lines, self._offsets[path] = whole_lines(path, self._offsets.get(path, 0))
             self._events += map(json.loads, lines)
         return [each for each in self._events if each["at"] < now]
+
+
+def whole_lines(path: Path, offset: int = 0) -> tuple[list[bytes], int]:
+    """Return the complete lines of a growing file from an offset, and the offset after them."""
+    with path.open("rb") as file:
+        file.seek(offset)
+        *lines, partial = file.read().split(b"\n")
+        return lines, file.tell() - len(partial)
+
+
+class LogListener(logging.Handler):
+    """Passes the text of each log record to a function."""
+
+    def __init__(self, receive: Callable[[str], object], level: int = logging.NOTSET) -> None:
+        super().__init__(level)
+        self._receive = receive
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Pass one record."""
+        self._receive(record.getMessage())
