@@ -93,17 +93,21 @@ def running_kafka(folder: Path, *properties: str, jvm: Sequence[str] = SMALL_JVM
     addresses = free_members("broker", "controller")
     settings = folder / "server.properties"
     settings.write_text(PROPERTIES.format(folder=folder, **addresses) + "\n".join(properties))
-    _format(settings)
+    format_storage(settings)
     process = _serve(settings, jvm)
     try:
-        config = {"bootstrap.servers": addresses["broker"], "reconnect.backoff.max.ms": 200}
-        AdminClient(config | {"log_level": 0}).list_topics(timeout=DEADLINE_S)
+        await_broker(addresses["broker"])
         yield addresses["broker"]
     finally:
         reap(process)
 
 
-def _format(settings: Path, *options: str) -> None:
+def await_broker(address: str) -> None:
+    config = {"bootstrap.servers": address, "reconnect.backoff.max.ms": 200, "log_level": 0}
+    AdminClient(config).list_topics(timeout=DEADLINE_S)
+
+
+def format_storage(settings: Path, *options: str) -> None:
     storage = ["kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c", str(settings)]
     subprocess.run([*java("kafka_2.13"), *storage, *options], check=True, capture_output=True)
 
@@ -159,7 +163,7 @@ class ApacheCluster(Cluster):
     def _format_all(self):
         """Copy the first node's empty storage, which saves the others a JVM each."""
         user = f"{MECHANISM}=[name={ADMIN},password={self.password(ADMIN)}]"
-        _format(self._settings(0), "--add-scram", user)
+        format_storage(self._settings(0), "--add-scram", user)
         for node in range(1, len(self.addresses)):
             data = self._settings(node).with_name("data")
             shutil.copytree(self._settings(0).with_name("data"), data)

@@ -6,8 +6,8 @@ with ApacheCluster(folder, 3) as brokers:
     brokers.restart_in_turn()
 """
 
-import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cached_property
 
@@ -28,8 +28,9 @@ from confluent_kafka.admin import (
 from loopback import free_members
 from polling import DEADLINE_S, Poller
 
-from orderwire.net.child_process import reap, spawn
+from orderwire.net.child_process import reap
 from orderwire.net.zookeeper.server import managed_zookeeper
+from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 ADMIN = "admin"
 MECHANISM = "SCRAM-SHA-256"
@@ -89,8 +90,12 @@ class Cluster:
 
     def start(self, *nodes):
         """Wait until all running nodes serve, and their replicas are in sync."""
-        self.processes |= {node: self._spawn(node) for node in nodes}
+        with ThreadPoolExecutor(len(nodes)) as starters:
+            list(starters.map(self._start, nodes))
         until(self._is_in_sync, f"the brokers in {self.folder} are not in sync")
+
+    def _start(self, node):
+        self.processes[node] = self._spawn(node)
 
     def stop(self, node):
         """Stop a node as its operator does, so that it hands over its partitions."""
@@ -189,44 +194,53 @@ class Cluster:
         time.sleep(_PROPAGATION_S * (len(self.addresses) > 1))
 
 
-class OrderwireCluster(Cluster):
+class StandaloneBroker(Cluster):
+    """One Orderwire broker without ZooKeeper. Unlike the others, it creates topics on demand."""
+
+    _ensemble = ""
+
+    def __enter__(self):
+        users = self.folder / "users.txt"
+        users.touch(0o600)
+        users.write_text(f"{ADMIN}={self.password(ADMIN)}\n")
+        return super().__enter__()
+
+    def _options(self, node):
+        security = [f"sasl={MECHANISM}"] * self.logins
+        if self.keys:
+            security += [f"tls-cert={self.keys}/server.pem", f"tls-key={self.keys}/server.key"]
+        yield from security
+        if self.logins:
+            yield from (f"users={self.folder}/users.txt", "authorize", f"super-user=User:{ADMIN}")
+            yield from ["allow-without-acl"] * self.allows_without_acl
+        if self.forwards:
+            forward = "listener=name=forwarded,advertise={},listen={}".format(*self.forwards[node])
+            yield ",".join([forward, *security])
+
+    def _spawn(self, node):
+        options = [f"--{each}" for each in self._options(node)]
+        brokers = ClusterProcess(self.folder, self._ensemble, None, options)
+        return brokers.launch(node, self.addresses[node])._process
+
+
+class OrderwireCluster(StandaloneBroker):
     """Brokers as the deployment guide runs them without `up`, and their ZooKeeper."""
 
     def __enter__(self):
         self.zookeeper = managed_zookeeper(self.folder / "zookeeper")
         self.zookeeper.start()
-        users = self.folder / "users.txt"
-        users.touch(0o600)
-        users.write_text(f"{ADMIN}={self.password(ADMIN)}\n")
+        self._ensemble = self.zookeeper.address
         return super().__enter__()
 
     def __exit__(self, *_):
         super().__exit__()
         self.zookeeper.stop()
 
-    def _spawn(self, node):
+    def _options(self, node):
         nodes = len(self.addresses)
-        security = [f"sasl={MECHANISM}"] * self.logins
-        if self.keys:
-            security += [f"tls-cert={self.keys}/server.pem", f"tls-key={self.keys}/server.key"]
-        options = [
-            f"data={self.folder}/node-{node}",
-            f"node-id={node}",
-            f"listen={self.addresses[node]}",
-            f"zookeeper={self.zookeeper.address}",
-            f"replication={nodes}",
-            f"topic-config=min.insync.replicas={nodes // 2 + 1}",
-            "no-auto-create",
-            *security,
-        ]
-        if self.logins:
-            options += [f"users={self.folder}/users.txt", "authorize", f"super-user=User:{ADMIN}"]
-            options += ["allow-without-acl"] * self.allows_without_acl
-        if self.forwards:
-            forward = "listener=name=forwarded,advertise={},listen={}".format(*self.forwards[node])
-            options.append(",".join([forward, *security]))
-        command = [sys.executable, "-m", "orderwire", "broker", *(f"--{each}" for each in options)]
-        return spawn(command, self.folder / f"node-{node}.log")
+        yield from (f"replication={nodes}", f"topic-config=min.insync.replicas={nodes // 2 + 1}")
+        yield "no-auto-create"
+        yield from super()._options(node)
 
 
 def _results(futures):

@@ -9,9 +9,10 @@ time, or in a test that runs alone, may have a deadline of its own.
 """
 
 import asyncio
-import inspect
-import time
+import math
 from dataclasses import dataclass
+
+from orderwire_lab.chaos import waiting
 
 DEADLINE_S = 300
 """How long any wait may take. It ends a test that hangs, and says nothing about speed."""
@@ -30,32 +31,22 @@ class Poller:
 
     def blocking(self, condition, what="", seconds=None):
         seconds = self.seconds if seconds is None else seconds
-        deadline, intervals = time.monotonic() + seconds, self._intervals()
-        while not (result := condition()):
-            assert time.monotonic() < deadline, _timed_out(what, seconds)
-            time.sleep(next(intervals))
-        return result
+        for _ in waiting.attempts(seconds, self.interval_s, self.interval_max_s):
+            if result := condition():
+                return result
+        raise AssertionError(_timed_out(what, seconds))
 
     async def until(self, condition, what="", seconds=None):
         """Wait in the event loop's time. The condition may be a coroutine function."""
         seconds = self.seconds if seconds is None else seconds
         try:
             async with asyncio.timeout(seconds) as deadline:
-                for interval in self._intervals():
-                    result = condition()
-                    if result := await result if inspect.iscoroutine(result) else result:
-                        return result
-                    await asyncio.sleep(interval)
+                intervals = self.interval_s, self.interval_max_s
+                return await waiting.until(condition, math.inf, *intervals, core_share=1)
         except TimeoutError:
             if not deadline.expired():
                 raise
         raise AssertionError(_timed_out(what, seconds))
-
-    def _intervals(self):
-        interval = self.interval_s
-        while True:
-            yield interval
-            interval = max(self.interval_s, min(2 * interval, self.interval_max_s))
 
 
 def _timed_out(what, seconds):

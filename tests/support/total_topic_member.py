@@ -6,7 +6,6 @@ input: at `stop` it writes no more, at `quit` it leaves.
 """
 
 import asyncio
-import json
 import sys
 from pathlib import Path
 
@@ -22,6 +21,7 @@ from orderwire import (
     Topic,
     Trace,
 )
+from orderwire_lab.chaos.journal import Journal
 
 TOPICS = ("book/left/none", "book/left/right", "book/none/right")
 ORDER = SelectiveTotal(group="books", least=3)
@@ -30,52 +30,47 @@ ORDER = SelectiveTotal(group="books", least=3)
 async def main(zookeeper: str, name: str, log: Path, reads: str, folder: str) -> None:
     """Write to topics and note everything."""
     words = stdin_commands()
-    with log.open("w", buffering=1) as out:
+    log_event = Journal(log.parent, log.stem).record
 
-        def log_event(**what: object) -> None:
-            out.write(json.dumps(what) + "\n")
+    async def read(reader: Reader) -> None:
+        try:
+            async for event in reader.events():
+                if isinstance(event, MemberChange):
+                    log_event("change", member=event.member, entered=event.entered)
+                else:
+                    message = f"{event.topic} {event.source} {event.data.decode()}"
+                    log_event("delivered", message=message)
+        except LocalProtocolError as error:
+            log_event("reader lost", why=str(error))
 
-        async def read(reader: Reader) -> None:
-            try:
-                async for event in reader.events():
-                    if isinstance(event, MemberChange):
-                        log_event(kind="change", member=event.member, entered=event.entered)
-                    else:
-                        message = f"{event.topic} {event.source} {event.data.decode()}"
-                        log_event(kind="delivered", message=message)
-            except LocalProtocolError as error:
-                log_event(kind="reader lost", why=str(error))
+    async def write(participant: Participant) -> None:
+        writers = [participant.writer(Topic(topic, ORDER)) for topic in TOPICS]
+        number = 0
+        try:
+            while True:
+                for writer in writers:
+                    written = writer.write(f"{number}".encode())
+                    if written is not None:
+                        message = f"{writer.topic.name} {name} {number}"
+                        log_event("written", message=message, members=written.members)
+                    await writer.drain()
+                number += 1
+                await asyncio.sleep(0.005)
+        except LocalProtocolError as error:
+            log_event("writer lost", why=str(error))
 
-        async def write(participant: Participant) -> None:
-            writers = [participant.writer(Topic(topic, ORDER)) for topic in TOPICS]
-            number = 0
-            try:
-                while True:
-                    for writer in writers:
-                        written = writer.write(f"{number}".encode())
-                        if written is not None:
-                            message = f"{writer.topic.name} {name} {number}"
-                            log_event(kind="written", message=message, members=written.members)
-                        await writer.drain()
-                    number += 1
-                    await asyncio.sleep(0.005)
-            except LocalProtocolError as error:
-                log_event(kind="writer lost", why=str(error))
-
-        trace = Trace(run="r", path=folder)
-        async with Participant(
-            name, domain="books", zookeeper=zookeeper, trace=trace
-        ) as participant:
-            reading = asyncio.create_task(read(participant.reader(reads, order=ORDER)))
-            writing = asyncio.create_task(write(participant))
-            word = await words.get()
-            writing.cancel()
-            if word == "stop":
-                await participant.flush(DEADLINE_S)
-                log_event(kind="settled")
-                await words.get()
-        await reading
-        log_event(kind="left")
+    trace = Trace(run="r", path=folder)
+    async with Participant(name, domain="books", zookeeper=zookeeper, trace=trace) as participant:
+        reading = asyncio.create_task(read(participant.reader(reads, order=ORDER)))
+        writing = asyncio.create_task(write(participant))
+        word = await words.get()
+        writing.cancel()
+        if word == "stop":
+            await participant.flush(DEADLINE_S)
+            log_event("settled")
+            await words.get()
+    await reading
+    log_event("left")
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ from orderwire.messaging.total.sockets.relay import ChannelRelay
 from orderwire.messaging.total.sockets.views import RelayPlace
 from orderwire.net.addresses import join_address
 from orderwire.net.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
+from orderwire_lab.chaos.journal import whole_lines
 from orderwire_lab.oracles.selective_total import Logs
 
 QUICK = ZookeeperServerSettings(tick_ms=100, session_ms_min=200)
@@ -55,8 +56,7 @@ class Process:
         assert self.log is not None
         if not self.log.exists():
             return []
-        whole = self.log.read_text().rpartition("\n")[0]
-        found = [json.loads(line) for line in whole.splitlines()]
+        found = map(json.loads, whole_lines(self.log)[0])
         return [event for event in found if kind in (None, event["kind"])]
 
     def delivered(self) -> list[str]:

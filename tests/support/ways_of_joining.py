@@ -3,12 +3,12 @@
 import contextlib
 import json
 import subprocess
-import sys
 
 import pytest
 from certificates import Authority
 from discovered import domain
 from loopback import free_members
+from process_harness.servers import serving
 
 from orderwire import Participant
 from orderwire.net.zookeeper.server import managed_zookeeper
@@ -38,14 +38,11 @@ class Servers:
         return self._stack.enter_context(managed_zookeeper(self._folder / "zookeeper")).address
 
     def _up(self, tls):
-        options = ["--listen=127.0.0.1:0", "--no-web", "--json", f"--data={self._folder}/up-{tls}"]
+        options = ["--listen=127.0.0.1:0", "--no-web", f"--data={self._folder}/up-{tls}"]
         if tls:
             cert, key = self.authority.issue("server")
             options += [f"--tls-cert={cert}", f"--tls-key={key}", f"--tls-ca={self.authority.ca}"]
-        command = [sys.executable, "-m", "orderwire", "up", *options]
-        process = self._stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
-        self._stack.callback(process.terminate)
-        return json.loads(process.stdout.readline())["address"]
+        return self._stack.enter_context(serving("up", *options))["address"]
 
     @contextlib.asynccontextmanager
     async def joining(self, setup):

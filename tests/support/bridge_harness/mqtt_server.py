@@ -5,7 +5,7 @@ import contextlib
 import itertools
 from types import SimpleNamespace
 
-from polling import DEADLINE_S
+from polling import Poller
 
 from orderwire import Fifo, Participant
 from orderwire.recorder.adapter import Selection
@@ -120,10 +120,7 @@ class MockServer:
             write(packet(0xD0, b""))
 
 
-async def eventually(holds):
-    async with asyncio.timeout(DEADLINE_S):
-        while not holds():
-            await asyncio.sleep(0.005)
+eventually = Poller(interval_s=0.005).until
 
 
 @contextlib.asynccontextmanager

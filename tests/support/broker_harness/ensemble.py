@@ -1,48 +1,39 @@
-"""A replicated ZooKeeper ensemble on loopback, from the jars that PySpark installs."""
+"""Three managed ZooKeeper servers on loopback, as one ensemble."""
 
 import contextlib
-import os
 import socket
 
 from broker_harness.monitoring import until
-from loopback import free_members
+from certificates import Authority
 from polling import DEADLINE_S
 
-from orderwire.base.java import find_java
 from orderwire.net.addresses import split_address
-from orderwire.net.child_process import reap, spawn
-from orderwire.net.zookeeper.server import JARS, TLS_JARS, _jars
+from orderwire.net.zookeeper.ensemble import EnsembleMember, mark_as_founder
+from orderwire.net.zookeeper.server import ZookeeperServerSettings, managed_zookeeper
+from orderwire_lab.chaos.ports import free_address
 
 SERVERS = (1, 2, 3)
+_TICK_MS = 2_000
+"""ZooKeeper's default, with which a busy machine does not cause an election."""
 
 
 class Ensemble:
     def __init__(self, folder, stack):
-        ports = free_members(*(f"{use}{n}" for use in ("client", "peer", "vote") for n in SERVERS))
-        self.addresses = {n: ports[f"client{n}"] for n in SERVERS}
-        self.processes = {}
-        members = "".join(
-            f"server.{n}={ports[f'peer{n}']}:{split_address(ports[f'vote{n}'])[1]};{address}\n"
-            for n, address in self.addresses.items()
-        )
-        java = [
-            find_java("ZooKeeper")[0],
-            "-Xmx128m",
-            "-XX:+UseSerialGC",
-            "-XX:TieredStopAtLevel=1",
-        ]
-        java += ["-cp", os.pathsep.join(map(str, _jars(JARS + TLS_JARS)))]
-        for n in SERVERS:
-            data = folder / f"zookeeper-{n}"
-            data.mkdir()
-            (data / "myid").write_text(str(n))
-            (data / "zoo.cfg").write_text(
-                f"dataDir={data}\ntickTime=500\ninitLimit=60\nsyncLimit=20\npreAllocSize=1024\n"
-                f"admin.enableServer=false\n{members}"
+        authority, key_store = Authority(folder, "quorum"), folder / "quorum.pem"
+        cert, key = authority.issue("server")
+        key_store.write_text(key.read_text() + cert.read_text())
+        peers = tuple(f"{free_address()}:{split_address(free_address())[1]}" for _ in SERVERS)
+        self.addresses, self.processes = {}, {}
+        for index, n in enumerate(SERVERS):
+            member = EnsembleMember(
+                servers=peers, index=index, key_store=str(key_store), ca=str(authority.ca)
             )
-            main = ["org.apache.zookeeper.server.quorum.QuorumPeerMain", str(data / "zoo.cfg")]
-            self.processes[n] = spawn(java + main, data / "log")
-            stack.callback(reap, self.processes[n])
+            settings = ZookeeperServerSettings(
+                ensemble=member, tick_ms=_TICK_MS, session_ms_min=_TICK_MS
+            )
+            mark_as_founder(data := folder / f"zookeeper-{n}")
+            server = stack.enter_context(managed_zookeeper(data, settings))
+            self.addresses[n], self.processes[n] = server.address, server._java
         until(lambda: all(map(self.mode, SERVERS)))
 
     def mode(self, n):

@@ -3,15 +3,12 @@
 import urllib.error
 import urllib.request
 
-from loopback import free_members
 from polling import DEADLINE_S, Poller
 from prometheus_client.parser import text_string_to_metric_families
 
+from orderwire_lab.chaos.ports import free_address as free_address
+
 _OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-
-def free_address():
-    return free_members("server")["server"]
 
 
 def get(address, path, **headers):

@@ -1,6 +1,5 @@
 """Both kinds of broker with logins and ACLs, and a site with its own topics and users on them."""
 
-import sys
 import uuid
 from contextlib import contextmanager
 
@@ -9,13 +8,12 @@ from apache_kafka import ApacheCluster
 from click.testing import CliRunner
 from confluent_kafka import Producer
 from confluent_kafka.admin import AclBindingFilter
-from kafka_cluster import ADMIN, MECHANISM, Cluster, until
+from kafka_cluster import ADMIN, StandaloneBroker, until
 from lake_harness.inline_spark import inline_spark
 from lake_harness.recorders import Recorder
 from polling import DEADLINE_S
 
 from orderwire.cli.main import main
-from orderwire.net.child_process import spawn
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.log.kafka_client import CLIENTS
 from orderwire.records.ingest_groups import GROUP_PREFIX
@@ -24,19 +22,9 @@ from orderwire.records.names import ALIASES_TOPIC, kafka_name
 KINDS = ["orderwire", pytest.param("apache", marks=pytest.mark.needs("maven"))]
 
 
-class _Standalone(Cluster):
-    def _spawn(self, node):
-        (users := self.folder / "users").touch(0o600)
-        users.write_text(f"{ADMIN}={self.password(ADMIN)}\n")
-        options = [f"--data={self.folder / 'data'}", f"--listen={self.address}", "--authorize"]
-        options += [f"--users={users}", f"--sasl={MECHANISM}", f"--super-user=User:{ADMIN}"]
-        options += [f"--node-id={node}", *["--allow-without-acl"] * self.allows_without_acl]
-        return spawn([sys.executable, "-m", "orderwire", "broker", *options], self.folder / "log")
-
-
 @contextmanager
 def secured_brokers(kind, folder, **options):
-    with (ApacheCluster if kind == "apache" else _Standalone)(folder, **options) as brokers:
+    with (ApacheCluster if kind == "apache" else StandaloneBroker)(folder, **options) as brokers:
         brokers.create_topics(ALIASES_TOPIC)
         yield brokers
 

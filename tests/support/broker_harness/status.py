@@ -1,23 +1,21 @@
 """Reads status records in tests."""
 
-import time
 from contextlib import closing
 
 from polling import DEADLINE_S
 
 from orderwire.records.status.follower import StatusFollower
+from orderwire_lab.chaos.waiting import attempts
 
 
 def source_when(brokers, name, condition=lambda source: True, config=None):
     """Return a source once its latest status is whole and meets the condition. `None` is any."""
-    deadline = time.monotonic() + DEADLINE_S
     with closing(StatusFollower({"bootstrap.servers": brokers, **(config or {})})) as follower:
-        while time.monotonic() < deadline:
+        for _ in attempts(DEADLINE_S, 0.02):
             follower.read(DEADLINE_S)
             for source in follower.fold.sources():
                 if name in (None, source.name) and source.runs[-1].is_whole and condition(source):
                     return source
-            time.sleep(0.02)
         raise AssertionError(f"no such status of {name!r} in {follower.fold}")
 
 

@@ -4,12 +4,12 @@ import json
 import os
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 
-import psutil
 from polling import DEADLINE_S
 from view_cluster import until
+
+from orderwire_lab.chaos.processes import cut_power
 
 HOSTS = [f"localhost:{port}" for port in (9092, 9192, 9292)]
 SUPPORT = Path(__file__).parents[1]
@@ -19,10 +19,7 @@ SCP = 'scp() { local to=${!#}; cp -p "${@:1:$#-1}" "../${to%:}"; }\n'
 
 
 def power_off(server):
-    processes = [parent := psutil.Process(server.pid), *parent.children(recursive=True)]
-    for process in processes:
-        with suppress(psutil.NoSuchProcess):
-            process.kill()
+    cut_power(server.pid)
     server.wait()
 
 

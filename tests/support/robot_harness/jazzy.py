@@ -21,6 +21,7 @@ TIMEOUT_S = 900
 _REQUIREMENTS = Path(__file__).with_name("requirements.txt")
 _INTERFACES = Path(__file__).with_name("interfaces")
 _CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "orderwire-ci")
+_SUPPORT = Path(__file__).parents[1]
 
 
 def python(version=1):
@@ -31,7 +32,7 @@ def python(version=1):
         "env",
         f"AMENT_PREFIX_PATH={own}:{ros}",
         f"LD_LIBRARY_PATH={own}/lib",
-        f"PYTHONPATH={own}/python:{Path(__file__).parents[1]}",
+        f"PYTHONPATH={own}/python:{_SUPPORT}:{_SUPPORT.parents[1]}/lab/src",
         f"ROS_LOG_DIR={tempfile.gettempdir()}/orderwire-tests-{os.getuid()}-ros",
         "RMW_IMPLEMENTATION=rmw_fastrtps_cpp",
         "FASTDDS_BUILTIN_TRANSPORTS=UDPv4",  # shared memory would cross network namespaces

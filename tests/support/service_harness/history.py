@@ -15,6 +15,8 @@ from pathlib import Path
 
 import msgspec
 
+from orderwire_lab.chaos.journal import whole_lines
+
 CHECK_S = 120
 """Porcupine's verdict is `Unknown` after this long."""
 
@@ -67,11 +69,8 @@ class History:
         self._newest = {}
 
     def _read(self):
-        with self.path.open("rb") as file:
-            file.seek(self._offset)
-            lines = file.read().split(b"\n")[:-1]
+        lines, self._offset = whole_lines(self.path, self._offset)
         for line in lines:
-            self._offset += len(line) + 1
             if isinstance(entry := _decode(line), Operation):
                 self._operations[entry.id] = entry
             else:

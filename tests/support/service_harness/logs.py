@@ -4,8 +4,7 @@ import json
 import subprocess
 import sys
 
-from apache_kafka import PROPERTIES, java
-from confluent_kafka.admin import AdminClient
+from apache_kafka import PROPERTIES, await_broker, format_storage, java
 from polling import DEADLINE_S
 
 from orderwire_lab.chaos.processes import cut_power
@@ -53,12 +52,9 @@ class ApacheKafka(Server):
         if not settings.exists():
             addresses = {"broker": self.address, "controller": f"127.0.0.1:{PORT + 1}"}
             settings.write_text(PROPERTIES.format(folder=self.folder, **addresses) + QUICK_RESTART)
-            storage = ["kafka.tools.StorageTool", "format", "-t", "b3JkZXJ3aXJlLXRlc3RzIQ"]
-            command = [*java("kafka_2.13"), *storage, "-c", settings]
-            subprocess.run(command, check=True, capture_output=True)
+            format_storage(settings)
         self._start(*java("kafka_2.13"), "kafka.Kafka", settings, stdout=subprocess.DEVNULL)
 
     def wait(self):
-        config = {"bootstrap.servers": self.address, "reconnect.backoff.max.ms": 200}
         with self.host.entered():
-            AdminClient(config | {"log_level": 0}).list_topics(timeout=DEADLINE_S)
+            await_broker(self.address)

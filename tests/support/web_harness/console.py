@@ -2,9 +2,6 @@
 
 import json
 import shutil
-import subprocess
-import sys
-import time
 import urllib.request
 from base64 import b64encode
 from contextlib import contextmanager
@@ -12,6 +9,9 @@ from urllib.error import HTTPError
 from urllib.parse import urlencode
 
 from polling import DEADLINE_S
+from process_harness.servers import serving
+
+from orderwire_lab.chaos.waiting import attempts
 
 CHROMIUM_FLAGS = [
     "--disable-background-networking",
@@ -22,18 +22,6 @@ CHROMIUM_FLAGS = [
     "--no-proxy-server",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 ]
-
-
-@contextmanager
-def serving(*arguments):
-    """Run an `orderwire` server and yield the JSON that it prints."""
-    command = [sys.executable, "-m", "orderwire", *map(str, arguments), "--json"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
-        try:
-            yield json.loads(process.stdout.readline())
-        finally:
-            process.terminate()
-        assert process.wait(DEADLINE_S) == 0
 
 
 @contextmanager
@@ -69,11 +57,10 @@ class Api:
 
     def rows(self, path, holds=bool, **query):
         """Wait until a table's rows satisfy a condition, and return them."""
-        deadline = time.monotonic() + DEADLINE_S
-        while not ("rows" in (found := self.get(path, **query)) and holds(found["rows"])):
-            assert time.monotonic() < deadline, found
-            time.sleep(0.1)
-        return found["rows"]
+        for _ in attempts(DEADLINE_S):
+            if "rows" in (found := self.get(path, **query)) and holds(found["rows"]):
+                return found["rows"]
+        raise AssertionError(found)
 
 
 @contextmanager

@@ -4,15 +4,15 @@ import json
 import secrets
 import shutil
 import subprocess
-import sys
 import time
 from base64 import b64decode
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from broker_harness.monitoring import free_address
 from click.testing import CliRunner
-from polling import DEADLINE_S, Poller
+from polling import Poller
+from process_harness.servers import serving
 
 from orderwire.broker.storage.restores import read_uptime
 from orderwire.cli.main import main
@@ -54,7 +54,7 @@ class Server:
             "sasl.password": secrets.token_hex(16),
         }
         self._broker = self.data / "broker-0"
-        self._clock, self._process = clock, None
+        self._clock, self._running = clock, None
         self._follower = None
         write_private("users.txt", {"admin": self.admin["sasl.password"]})
         write_private("admin.properties", self.admin)
@@ -62,15 +62,14 @@ class Server:
 
     @property
     def is_up(self):
-        return self._process is not None
+        return self._running is not None
 
     def start(self):
-        command = [sys.executable, "-m", "orderwire", "up", "--json", "--no-web"]
-        command += [f"--listen={self.address}", f"--data={self.data}", "--log-level=warning"]
-        command += ["--users=users.txt", "--authorize", "--tls-ca=keys/ca.pem"]
-        command += ["--tls-cert=keys/server.pem", "--tls-key=keys/server.key"]
-        self._process = subprocess.Popen(command, stdout=subprocess.PIPE)
-        assert self._process.stdout.readline(), "`up` has exited"
+        options = [f"--listen={self.address}", f"--data={self.data}", "--log-level=warning"]
+        options += ["--users=users.txt", "--authorize", "--tls-ca=keys/ca.pem"]
+        options += ["--tls-cert=keys/server.pem", "--tls-key=keys/server.key"]
+        self._running = ExitStack()
+        self._running.enter_context(serving("up", "--no-web", *options))
 
     def follower(self, fold):
         """Return the console's connection, which lasts until the server stops."""
@@ -83,11 +82,9 @@ class Server:
         if self._follower is not None:
             self._follower.close()
             self._follower = None
-        process, self._process = self._process, None
-        if process is not None:
-            with process:
-                process.terminate()
-                assert process.wait(DEADLINE_S) == 0
+        running, self._running = self._running, None
+        if running is not None:
+            running.close()
             self._date_segments()
 
     def end_day(self):
