@@ -102,7 +102,7 @@ class Run(Generic[_T]):
         raise ChaosFailed("none of the requested faults is available")
 
     def play(self, *deployments: Coroutine[Any, Any, None]) -> None:
-        """Run these at the same time. SIGINT and SIGTERM cancel them."""
+        """Run these at the same time. SIGINT and SIGTERM cancel them. Raises OSError."""
 
         async def play_all() -> None:
             async with asyncio.TaskGroup() as group:
@@ -116,7 +116,10 @@ class Run(Generic[_T]):
                 for stop in (signal.SIGINT, signal.SIGTERM):
                     asyncio.get_running_loop().add_signal_handler(stop, interrupt)
 
-        asyncio.run(play_all())
+        try:
+            asyncio.run(play_all())
+        except* OSError as errors:
+            raise errors.exceptions[0] from None
 
 
 def weighted(rng: Random, weights: Mapping[_T, int]) -> _T:
