@@ -110,7 +110,7 @@ def settle(
     outcomes = rows_of(parts["stray"], *_STRAY_ROW)
     for source, number, process, position, time_ns, kind, reason in outcomes:
         if kind == DISCARD:
-            if reason in DROP_OF and missing.pop((source, number, process), None):
+            if reason in DROP_OF and missing.pop((source, number, process), None) is not None:
                 tallies[DROP_OF[reason]][source, process] += 1
                 tallies["missing"][source, process] -= 1
         elif kind == DELIVER:

@@ -247,9 +247,9 @@ def measure_waiting(table: pa.Table) -> pa.Table:
     waiting = WaitingTime(
         deliveries=count,
         forced_mean_ms=_ms(found.forced.mean(), _NS_PER_MS) if count else 0.0,
-        forced_max_ms=_ms(found.forced.max(initial=0), _NS_PER_MS),
+        forced_max_ms=_ms(int(found.forced.max(initial=0)), _NS_PER_MS),
         avoidable_mean_ms=_ms(avoidable.mean(), _NS_PER_MS) if count else 0.0,
-        avoidable_max_ms=_ms(avoidable.max(initial=0), _NS_PER_MS),
+        avoidable_max_ms=_ms(int(avoidable.max(initial=0)), _NS_PER_MS),
         premature=int(np.count_nonzero(found.avoidable < 0)),
     )
     return pa.table({"run_id": [run_id], "waiting": [msgspec.json.encode(waiting)]})

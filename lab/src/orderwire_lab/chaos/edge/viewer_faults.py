@@ -8,10 +8,11 @@ import msgspec
 
 from orderwire.base import stream
 from orderwire_lab.chaos.edge.plan import TOPICS
-from orderwire_lab.chaos.edge.sites import NOTICE_S, Process, Sites
+from orderwire_lab.chaos.edge.sites import NOTICE_S, Sites
 from orderwire_lab.chaos.edge.viewer import ViewerSpec
 from orderwire_lab.chaos.network import SERVER
 from orderwire_lab.chaos.rounds import Fault
+from orderwire_lab.chaos.servers import Process
 
 _BULKS = 6
 """Together 43 MB. A writer buffers 16 MiB for a reader, and has up to 8 MiB in flight."""
