@@ -135,7 +135,7 @@ def test_r8_a_round_carries_as_many_orphans_as_the_limits_allow(room: int) -> No
     for number in range(count):
         batch = build_batch([KafkaRecord(b"%d" % number)], base_offset=100 + number)
         assert aside.set_aside(batch)
-    size = aside.kept_bytes // count
+    size = sum(header.size_bytes for _, header in aside.waiting()) // count
     rounds = group.at(0).rounds
     assert rounds is not None
     before = rounds.count
