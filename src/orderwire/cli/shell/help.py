@@ -79,7 +79,7 @@ BRIEFS: Mapping[str, Brief] = {
         paragraphs=3,
     ),
     "lake serve": Brief(
-        "--lake --dialect --listen --tls-cert --tls-key --users --table-user --config"
+        "--lake --listen --tls-cert --tls-key --users --table-user --config"
     ),
     "metrics": Brief("--window-ms --waiting --lake --follow --address --json", paragraphs=3),
     "participant": Brief("--read --write --wait-readers --order --me --address --bootstrap --json"),
