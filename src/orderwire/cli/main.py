@@ -119,8 +119,9 @@ class _LazyGroup(click.Group):
             if ctx.resilient_parsing:  # the shell is completing a command's name
                 return None
             raise click.ClickException(
-                f"`{cmd_name}` is a command of the laboratory, which is not installed; run "
-                "pip install ./lab in a clone of this release"
+                f"`{cmd_name}` is a command of the laboratory, which is not installed. In a "
+                f"clone of this release, use `uv run orderwire {cmd_name}`, or add it to a pip "
+                "environment with `pip install ./lab -c constraints.txt`"
             )
         self.loading = cmd_name
         load = _import_and_freeze if self.owns_process else importlib.import_module
