@@ -24,6 +24,7 @@ from orderwire.pipeline.erasure.erase import erase
 from orderwire.pipeline.ingestion.fleet import destination, members
 from orderwire.pipeline.ingestion.fleet.table import FleetTable
 from orderwire.pipeline.ingestion.typed.task import DecodeTask
+from orderwire.pipeline.log.kafka_client import KafkaClient
 from orderwire.pipeline.maintenance import upkeep
 from orderwire.pipeline.storage.delta_log import log_file
 
@@ -131,6 +132,23 @@ def test_rows_that_the_log_has_lost_need_consent_and_become_a_gap(plant):
     assert set(range(plant.count)) - set(plant.stored()) == {plant.logs[plant.heat][3]}
     assert len(plant.stored()) == plant.count - 1
     assert totals(find_gaps(plant.lake)) == (19, 10, 1, 0)
+
+
+def test_a_table_is_filled_once_the_brokers_list_its_topic_again(plant):
+    ingest_batches(plant, 3)
+    plant.lake.delta("heat").restore(1)
+    service, hidden, topics = IngestService(), {plant.heat[0]}, KafkaClient.topics
+
+    def polls():
+        (why,) = service.unready()
+        assert "which no longer exists or is no longer selected" in why
+        hidden.clear()
+        yield
+
+    with patch.object(KafkaClient, "topics", lambda self: sorted({*topics(self)} - hidden)):
+        plant.ingest(Polls(polls()), on_progress=service.report)
+    assert service.unready() == []
+    check_complete(plant)
 
 
 def test_erased_rows_do_not_come_back(plant):

@@ -130,7 +130,12 @@ class FleetDestination(Destination):
         self._remove_abandoned()
 
     def add_topics(self, plans: Mapping[str, Resume]) -> None:
-        """Retry the dead letters of the first topics, if that was requested."""
+        """Retry the dead letters of the first topics, if that was requested.
+
+        A topic that was ingested before may have the batches that a suspended table lacks.
+        """
+        if not self.planner.journal.topics.keys().isdisjoint(plans):
+            self._tables.retry_refills()
         if not self.retry:
             return
         while self.catch_up():  # or the retry would store records that a table is yet to get

@@ -40,7 +40,7 @@ class _Suspension(NamedTuple):
     retry_at: float
     """A monotonic time."""
     awaits_change: bool
-    """Whether only another version of the table can end it."""
+    """Whether only another version of the table, or `retry_refills`, can end it."""
 
 
 class FleetTables(Collection[str]):
@@ -167,6 +167,12 @@ class FleetTables(Collection[str]):
             _LOG.warning("table %s gets no rows, but the others continue: %s", name, error)
         self.opened.pop(name, None)
         self._suspended[name] = _Suspension(error, time.monotonic() + RETRY_S, awaits_change)
+
+    def retry_refills(self) -> None:
+        """Let the next `check` open the tables whose batches the log did not have."""
+        for name, each in self._suspended.items():
+            if each.awaits_change:
+                self._suspended[name] = each._replace(retry_at=0, awaits_change=False)
 
     @contextmanager
     def _suspending(self, name: str) -> Iterator[None]:
