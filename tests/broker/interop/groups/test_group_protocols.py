@@ -212,9 +212,11 @@ def test_a_transaction_commits_offsets_only_for_a_current_member(address, protoc
         assert member.committed(offsets, DEADLINE_S)[0].offset == 1
         group.join(protocol)
         group.settle(2, 2)
+        # Kafka accepts an earlier epoch for a partition that the member has kept (KIP-1251).
+        lost = min({*range(4)} - {each.partition for each in member.assignment()})
         writer.begin_transaction()
         with pytest.raises(KafkaException) as refused:
-            writer.send_offsets_to_transaction(offsets, outdated)
+            writer.send_offsets_to_transaction([TopicPartition(group.name, lost, 1)], outdated)
         assert refused.value.args[0].code() == KafkaError.ILLEGAL_GENERATION
         writer.abort_transaction()
 
