@@ -2,7 +2,7 @@
 
 A `DiscoveryTimeline` is one participant's timeline; it counts positions and fills in the columns.
 Participants are numbered 0, 1, 2 … in the run; a restarted one may continue its old timeline or get
-a new number. A time is recorded as both global and local time.
+a new number. Times are global, and `clock` is the local time where that differs.
 
     settings = RunSettings(algorithm=NO_ORDER, members=64, discovery=DiscoveryRun(fail_ns=6 * S))
     line = DiscoveryTimeline("fdp-17", 3, events.append)
@@ -149,7 +149,16 @@ class DiscoveryTimeline:
         """
         self._write(EventKind.GONE, now, source=self.process if process is None else process)
 
-    def learn(self, now: int, *, peer_id: int, incarnation: int, version: int, age_ns: int) -> None:
+    def learn(
+        self,
+        now: int,
+        *,
+        peer_id: int,
+        incarnation: int,
+        version: int,
+        age_ns: int,
+        clock: int | None = None,
+    ) -> None:
         """Record that a peer was added to the view, or that its incarnation or version changed.
 
         Args:
@@ -158,17 +167,29 @@ class DiscoveryTimeline:
             incarnation: Incarnation of that id.
             version: Announcement version, or 0 if none has been received.
             age_ns: Age of the peer's latest liveness evidence.
+            clock: Local time, if it differs from `now`.
         """
+        own = now if clock is None else clock
         self._write(
             EventKind.LEARN,
             now,
             peer_id=peer_id,
             incarnation=incarnation,
             number=version,
-            arrived_ns=now - age_ns,
+            clock_ns=own,
+            arrived_ns=own - age_ns,
         )
 
-    def expire(self, now: int, *, peer_id: int, incarnation: int, reason: str, age_ns: int) -> None:
+    def expire(
+        self,
+        now: int,
+        *,
+        peer_id: int,
+        incarnation: int,
+        reason: str,
+        age_ns: int,
+        clock: int | None = None,
+    ) -> None:
         """Record that a peer was removed from the view.
 
         Args:
@@ -177,14 +198,17 @@ class DiscoveryTimeline:
             incarnation: Incarnation of that id.
             reason: `"silent"`, `"left"`, `"replaced"` or `"suspected"`.
             age_ns: Age of the peer's latest liveness evidence.
+            clock: Local time, if it differs from `now`.
         """
+        own = now if clock is None else clock
         self._write(
             EventKind.EXPIRE,
             now,
             peer_id=peer_id,
             incarnation=incarnation,
             reason=reason,
-            arrived_ns=now - age_ns,
+            clock_ns=own,
+            arrived_ns=own - age_ns,
         )
 
     def post(
@@ -247,7 +271,6 @@ class DiscoveryTimeline:
                 position=position,
                 kind=kind,
                 time_ns=now,
-                clock_ns=now,
-                **fields,
+                **{"clock_ns": now} | fields,
             )
         )
