@@ -4,6 +4,7 @@ import tracemalloc
 from struct import pack
 
 import pytest
+from isolation import exclusive, host_network
 
 from orderwire.base.errors import LocalProtocolError, RemoteProtocolError
 from orderwire.kafka.apis import API_BY_KEY, APIS, ApiKey
@@ -35,8 +36,10 @@ from orderwire_lab.codegen import generate
 GENERATED = generate.GENERATED
 
 
+@pytest.mark.needs("maven")
 def test_generating_again_changes_nothing() -> None:
-    sources = generate.modules()
+    with exclusive("maven"), host_network():  # it downloads Kafka's message definitions
+        sources = generate.modules()
     assert sorted(sources) == sorted(path.name for path in GENERATED.glob("*.py"))
     for name, source in sources.items():
         assert (GENERATED / name).read_text("utf-8") == source, f"{name} is out of date"
