@@ -149,16 +149,16 @@ def test_idle_partitions_do_nothing_and_a_message_costs_its_own_partition(
             await quiet(counts)
             counts.clear()
             await asyncio.sleep(2.5)
-            assert counts["Link.send"] == counts["FakeDriver.carry_out"] == 0
+            assert counts["ReplicationLink.send"] == counts["FakeDriver.carry_out"] == 0
             assert counts["Replicas.have"] == 0
 
             await loop.run_in_executor(None, postpone_repeats, servers[0])
             await quiet(counts)
             counts.clear()
             await produce_to_all()
-            frames = counts["Link.send"] / PARTITIONS
+            frames = counts["ReplicationLink.send"] / PARTITIONS
             print(f"{mode}: {frames:.1f} frames, {counts['Replicas.have'] / PARTITIONS:.1f} calls")
             assert frames <= FRAMES_MAX[mode]
-            assert counts["Replicas.have"] <= 2 * counts["Link.send"] + 3 * PARTITIONS
+            assert counts["Replicas.have"] <= 2 * counts["ReplicationLink.send"] + 3 * PARTITIONS
 
     asyncio.run(work())
