@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -358,8 +359,7 @@ def test_an_expired_session_allows_an_election_and_its_broker_returns_as_a_follo
             one.carry_out(topic, 0, Elect(-1))
             await until(lambda: told_2.views[key].original == ONE)
             start = time.perf_counter()
-            async with ZookeeperClient(chroot, key=one.client.session_key) as other:
-                await other.exists("/")  # It goes on with the session, and closes it.
+            await end_session(chroot, one.client)
             await until(lambda: told_2.views[key].original is None)
             two.carry_out(topic, 0, Elect(0))
             await until(lambda: told_2.views[key].original == TWO)
@@ -381,14 +381,24 @@ def test_a_new_session_registers_with_the_last_state_of_the_disk(chroot: str) ->
         async with one:
             one.publish_disk("full")
             await until(lambda: one.brokers[ONE].disk == "full")
-            async with ZookeeperClient(chroot, key=one.client.session_key) as other:
-                await other.exists("/")  # Closing this client ends the session.
+            await end_session(chroot, one.client)
             await until(lambda: one.sessions == 2)
             assert one.brokers[ONE].disk == "full"
             one.publish_disk("ok")
             await until(lambda: one.brokers[ONE].disk == "ok")
 
     asyncio.run(work())
+
+
+async def end_session(chroot: str, client: ZookeeperClient) -> None:
+    """Resume a client's session and close it, again if that client takes it back meanwhile."""
+    key = client.session_key
+    while True:
+        with suppress(ZookeeperUnavailable):
+            async with ZookeeperClient(chroot, key=key) as other:
+                await other.exists("/")
+                if other.session_key not in (key, None):
+                    return
 
 
 async def sleep_until_silent_for(client: ZookeeperClient, silence_ms: int) -> None:
