@@ -264,6 +264,7 @@ class DiscoveryTimeline:
     def _write(self, kind: EventKind, now: int, **fields: Any) -> None:
         position = self._count if self._position is None else self._position()
         self._count = position + 1
+        fields.setdefault("clock_ns", now)
         self._record(
             Event(
                 run_id=self.run_id,
@@ -271,6 +272,6 @@ class DiscoveryTimeline:
                 position=position,
                 kind=kind,
                 time_ns=now,
-                **{"clock_ns": now} | fields,
+                **fields,
             )
         )
