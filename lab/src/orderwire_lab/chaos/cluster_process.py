@@ -18,6 +18,7 @@ from orderwire.broker.replication.settings import Mode
 from orderwire.net.zookeeper.server import ManagedZookeeper, managed_zookeeper
 from orderwire.server.broker import BrokerDidNotStart, BrokerProcess
 from orderwire.server.local_cluster import await_peers, internal_tls
+from orderwire_lab.chaos.ports import free_address
 
 
 class ClusterProcess:
@@ -101,7 +102,7 @@ class ClusterProcess:
         """Return a broker's data directory."""
         return self.folder / f"broker-{index}"
 
-    def launch(self, index: int, listen: str = "127.0.0.1:0") -> BrokerProcess:
+    def launch(self, index: int, listen: str = "") -> BrokerProcess:
         """Start one broker and wait until it listens. Raises BrokerDidNotStart."""
         return BrokerProcess.start(
             self.data(index),
@@ -109,7 +110,7 @@ class ClusterProcess:
             *([f"--zookeeper={self.zookeeper}"] if self.zookeeper else []),
             *self._options,
             *(self._each[index] if self._each else ()),
-            listen=listen,
+            listen=listen or free_address(),  # an ephemeral port may be taken at a restart
             tied=True,
         )
 
