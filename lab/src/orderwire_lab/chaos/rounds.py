@@ -70,7 +70,7 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
     """One of `GROUPS`, for the pubsub workload."""
 
 
-class Run(Generic[_T]):
+class WorkloadRun(Generic[_T]):
     """One run, and its outcome so far."""
 
     def __init__(

@@ -37,7 +37,7 @@ from orderwire_lab.chaos.errors import ChaosFailed
 from orderwire_lab.chaos.evidence import stored_records
 from orderwire_lab.chaos.faults import DISKS, FAULTS, MOVES, TOPIC, Target, obstacle
 from orderwire_lab.chaos.ports import free_address
-from orderwire_lab.chaos.rounds import Run, weighted
+from orderwire_lab.chaos.rounds import WorkloadRun, weighted
 from orderwire_lab.chaos.status import ClusterStatus, is_quiescent
 from orderwire_lab.chaos.waiting import attempts, block_until
 from orderwire_lab.chaos.wires import ZOOKEEPER, Wires, wire
@@ -94,7 +94,7 @@ class ChaosResult(msgspec.Struct, frozen=True, kw_only=True):
     """Violations of the disk faults' rules. The histories do not show these."""
 
 
-class ChaosRun(Run[FaultRound]):
+class ChaosRun(WorkloadRun[FaultRound]):
     """One run."""
 
     def run(self) -> ChaosResult:

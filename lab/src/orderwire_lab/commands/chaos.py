@@ -32,7 +32,7 @@ from orderwire_lab.chaos.faults import FAULTS, TOPIC
 from orderwire_lab.chaos.pubsub import plan
 from orderwire_lab.chaos.pubsub import run as pubsub
 from orderwire_lab.chaos.pubsub.checker import RULES
-from orderwire_lab.chaos.rounds import ChaosSettings, RoundResult, Run
+from orderwire_lab.chaos.rounds import ChaosSettings, RoundResult, WorkloadRun
 from orderwire_lab.chaos.run import ChaosResult, ChaosRun
 
 HISTORY = "history.parquet"
@@ -358,7 +358,7 @@ def _run_rounds(
     began = time.monotonic()
     keep = data is not None
     play, rules = _CHECKING_EACH_ROUND[workload]
-    result = Run[RoundResult](settings, folder, progress)
+    result = WorkloadRun[RoundResult](settings, folder, progress)
     try:
         play(result)
         result.rounds.sort(key=lambda each: each.number)

@@ -32,7 +32,7 @@ from orderwire_lab.chaos.rounds import (
     ChaosSettings,
     Fault,
     RoundResult,
-    Run,
+    WorkloadRun,
     weighted,
 )
 from orderwire_lab.chaos.status import ClusterStatus
@@ -77,7 +77,7 @@ _SUBJECTS: dict[Subject, int] = {
 _OPTIONS = ("--cleaner-interval-ms=500",)
 
 
-def play(run: Run[RoundResult]) -> None:
+def play(run: WorkloadRun[RoundResult]) -> None:
     """Run the rounds. After an invalid one the files stay, and new brokers continue."""
     settings = run.settings
     kinds = run.available(lambda kind: _obstacle(kind, settings))
@@ -101,7 +101,7 @@ def _obstacle(kind: str, settings: ChaosSettings) -> str | None:
 
 
 @contextmanager
-def _deployed(run: Run[RoundResult], folder: Path) -> Iterator[DiskDeployment]:
+def _deployed(run: WorkloadRun[RoundResult], folder: Path) -> Iterator[DiskDeployment]:
     settings = run.settings
     if settings.is_standalone:
         processes = ClusterProcess(folder, "", None, _OPTIONS)

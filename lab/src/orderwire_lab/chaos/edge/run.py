@@ -13,7 +13,7 @@ from orderwire_lab.chaos.edge.rounds import EdgeRound
 from orderwire_lab.chaos.errors import ChaosFailed
 from orderwire_lab.chaos.namespaces import program
 from orderwire_lab.chaos.network import SERVER
-from orderwire_lab.chaos.rounds import RoundResult, Run, describe
+from orderwire_lab.chaos.rounds import RoundResult, WorkloadRun, describe
 from orderwire_lab.chaos.servers import ChaosServers
 
 RULES = (*checker.RULES, *window_checker.RULES, *reference_checker.RULES, "recovery")
@@ -21,7 +21,7 @@ _UP_OPTIONS = ["--broker-option=--topic-config=segment.ms=3000"]
 """Retention deletes whole segments, so in a long one a right timestamp would hide wrong ones."""
 
 
-def play(run: Run[RoundResult]) -> None:
+def play(run: WorkloadRun[RoundResult]) -> None:
     """Run the rounds. The histories and logs of invalid rounds stay in the run's folder."""
     for module, extra in ("cyclonedds", "ros2"), ("paho", "mqtt"):
         if importlib.util.find_spec(module) is None:
@@ -42,7 +42,9 @@ def play(run: Run[RoundResult]) -> None:
         run.play(_play(run, EdgeDeployment(servers, min(2 * len(plans), 10)), plans))
 
 
-async def _play(run: Run[RoundResult], deployment: EdgeDeployment, plans: list[EdgePlan]) -> None:
+async def _play(
+    run: WorkloadRun[RoundResult], deployment: EdgeDeployment, plans: list[EdgePlan]
+) -> None:
     checks = ClosingChecks(deployment, run.progress)
     try:
         await deployment.servers.start()
@@ -60,7 +62,7 @@ async def _play(run: Run[RoundResult], deployment: EdgeDeployment, plans: list[E
 
 
 async def _schedule(
-    run: Run[RoundResult],
+    run: WorkloadRun[RoundResult],
     deployment: EdgeDeployment,
     checks: ClosingChecks,
     waiting: list[EdgePlan],

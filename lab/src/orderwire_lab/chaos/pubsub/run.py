@@ -29,8 +29,8 @@ from orderwire_lab.chaos.pubsub.plan import (
 )
 from orderwire_lab.chaos.rounds import (
     RoundResult,
-    Run,
     Violation,
+    WorkloadRun,
     describe,
 )
 from orderwire_lab.chaos.servers import ChaosServers
@@ -44,7 +44,7 @@ _RECONNECT_S = 2.0
 _LARGE_BYTES = 64_000
 
 
-def play(run: Run[RoundResult]) -> None:
+def play(run: WorkloadRun[RoundResult]) -> None:
     """Run the rounds. The histories and logs of invalid rounds stay in the run's folder."""
     settings, problem = run.settings, network.obstacle()
     kinds = run.available(dict.fromkeys(NETWORK_FAULTS, problem).get)
