@@ -16,7 +16,8 @@ pytestmark = [
 LAKE = "/var/lib/orderwire/up/lake"
 TRACES = """
 grep -h orderwire /etc/passwd /etc/group || true
-find /etc/orderwire /etc/systemd/system /var/lib/orderwire -path '*orderwire*' 2> /dev/null || true
+find /etc/orderwire /etc/systemd/system -path '*orderwire*' 2> /dev/null || true
+find /var/lib/orderwire -maxdepth 1 2> /dev/null || true  # running services write below that
 systemctl list-units --all --no-legend 'orderwire@*'
 """
 until = Poller(interval_s=1).blocking
