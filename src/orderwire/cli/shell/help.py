@@ -78,9 +78,7 @@ BRIEFS: Mapping[str, Brief] = {
         "--lake --table --key --topic --match --before --readings --verify --dry-run",
         paragraphs=3,
     ),
-    "lake serve": Brief(
-        "--lake --listen --tls-cert --tls-key --users --table-user --config"
-    ),
+    "lake serve": Brief("--lake --listen --tls-cert --tls-key --users --table-user --config"),
     "metrics": Brief("--window-ms --waiting --lake --follow --address --json", paragraphs=3),
     "participant": Brief("--read --write --wait-readers --order --me --address --bootstrap --json"),
     "pub": Brief("--key --header --durability --type --order --address --json"),
