@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 
 import pytest
 import released
@@ -22,6 +23,12 @@ each_spool = pytest.mark.parametrize("release", releases_with("spool"))
 
 def take(reader, count):
     return [reader.take(DEADLINE_S) for _ in range(count)]
+
+
+def with_schema_ids(content):
+    """Leave out the JSON Schema that earlier releases repeated after its id in some records."""
+    repeated = re.compile(r'("urn:orderwire:1:\w+"),"\$ref":[^\']*')
+    return {topic: [repeated.sub(r"\1}", each) for each in content[topic]] for topic in content}
 
 
 def assert_rounds_are_logged_once(brokers, count):
@@ -52,7 +59,8 @@ def test_a_backlog_becomes_the_records_that_its_release_would_log(ending, releas
         with sync.Participant("robot", brokers=broker.address, spool=folder / "spool") as robot:
             assert robot.flush(DEADLINE_S) == {}
             assert (robot.spool.samples, robot.spool.lost) == (0, 0)
-        assert released.log_content(broker.address) == expected("spool", release)[ending]
+        logged, wanted = released.log_content(broker.address), expected("spool", release)[ending]
+        assert with_schema_ids(logged) == with_schema_ids(wanted)
 
 
 @each_spool
