@@ -52,6 +52,16 @@ def test_a_large_or_deep_statement_is_an_error(client):
         assert refusal(fetch, client, query).startswith(message)
 
 
+def test_the_error_for_spark_sql_names_the_command_that_runs_it(client):
+    for query in (
+        "SELECT percentile_approx(n, 0.5) FROM t",
+        "SELECT explode(array(1, 2))",
+        "SELECT n FROM t LATERAL VIEW explode(array(1)) e AS m",
+        "SELECT transform(array(1), x -> x + 1)",
+    ):
+        assert "`orderwire lake sql` runs Spark SQL" in refusal(fetch, client, query), query
+
+
 def test_a_user_cannot_kill_the_query_of_another(service, client):
     with service.connect(user="ben") as ben:
         assert refusal(fetch, ben, f"KILL QUERY {client.thread_id()}").startswith("1094")

@@ -4,6 +4,9 @@ from enum import IntEnum
 
 from orderwire.base import OrderwireError
 
+OTHER_DIALECT = "this port speaks MySQL's dialect, and `orderwire lake sql` runs Spark SQL"
+"""The hint for a query that may be Spark SQL."""
+
 
 class Code(IntEnum):
     """MySQL's error numbers.

@@ -21,7 +21,13 @@ from orderwire.server.sql.mysql.comparisons import ordered
 from orderwire.server.sql.mysql.conversions import as_test
 from orderwire.server.sql.mysql.groups import QueryGroups
 from orderwire.server.sql.mysql.intervals import shifted
-from orderwire.server.sql.mysql.parsing import RECODED, TYPED_LITERAL, only, spelling, unwrapped
+from orderwire.server.sql.mysql.parsing import (
+    RECODED,
+    TYPED_LITERAL,
+    only,
+    unknown_syntax,
+    unwrapped,
+)
 from orderwire.server.sql.mysql.scopes import Outside
 from orderwire.server.sql.mysql.sources import Relation
 from orderwire.server.sql.mysql.values import NULL, SqlKind, Value, integer, unsupported
@@ -74,7 +80,7 @@ class Clause:
     def value(self, node: exp.Expr) -> Value:
         """Translate an expression. Raises SqlError."""
         if (translate := NODES.get(type(node))) is None:
-            raise unsupported(f"this syntax: {spelling(node)}")
+            raise unknown_syntax(node)
         before = self._variables
         value = translate(self, node)
         if len(value.sql) > _SQL_CHARACTERS_MAX:
@@ -101,7 +107,7 @@ class Clause:
 
     def _reference(self, node: exp.Column) -> Value:
         if not isinstance(node.this, exp.Identifier):
-            raise unsupported(f"this syntax: {spelling(node)}")
+            raise unknown_syntax(node)
         self._variables += 1
         return self._column(node)
 
@@ -226,7 +232,7 @@ class Clause:
         if self._named is None:
             raise SqlError("a window function is not allowed here; use a subquery")
         if not isinstance(node.this, exp.Anonymous):
-            raise unsupported(f"this syntax: {spelling(node.this)}")
+            raise unknown_syntax(node.this)
         self._variables += 1
         inner = Clause(
             Outside(self.statement, self._defined), self._column, self._rows, None, self._groups

@@ -5,7 +5,7 @@ import inspect
 from collections.abc import Callable
 from functools import cache
 
-from orderwire.server.sql.errors import SqlError
+from orderwire.server.sql.errors import OTHER_DIALECT, SqlError
 from orderwire.server.sql.mysql import (
     calendar,
     casts,
@@ -56,4 +56,5 @@ def unknown(name: str) -> SqlError:
     if name in WINDOW_FUNCTIONS:
         return SqlError(f"{name.upper()} needs an OVER clause")
     similar = ", ".join(difflib.get_close_matches(name, NAMES)).upper()
-    return unsupported(f"the function {name.upper()}", similar and f"similar names: {similar}")
+    hints = f"similar names: {similar}; {OTHER_DIALECT}" if similar else OTHER_DIALECT
+    return unsupported(f"the function {name.upper()}", hints)

@@ -15,7 +15,7 @@ from sqlglot.errors import ParseError, SqlglotError
 from sqlglot.parsers.mysql import MySQLParser
 
 from orderwire.server.sql import dialect
-from orderwire.server.sql.errors import SqlError
+from orderwire.server.sql.errors import OTHER_DIALECT, SqlError
 from orderwire.server.sql.mysql.values import unsupported
 
 SPELLING = "spelling"
@@ -226,7 +226,8 @@ def parsed(tokens: Sequence[dialect.Token]) -> exp.Expr:
     except ParseError as error:
         where = error.errors[0] if error.errors else {}
         near = f"{where.get('highlight') or ''}{where.get('end_context') or ''}"[:60]
-        raise SqlError(f"syntax error near {near!r} in line {where.get('line', 1)}") from None
+        line = where.get("line", 1)
+        raise SqlError(f"syntax error near {near!r} in line {line}; {OTHER_DIALECT}") from None
     except SqlglotError as error:
         raise SqlError(f"syntax error: {str(error)[:200]}") from None
     if first is None or others:
@@ -283,8 +284,12 @@ def only(node: exp.Expr, *parts: str) -> None:
     for name, part in node.args.items():
         if name not in parts and part not in (None, False, []):
             first = part[0] if isinstance(part, list) else part
-            shown = spelling(first) if isinstance(first, exp.Expr) else spelling(node)
-            raise unsupported(f"this syntax: {shown}")
+            raise unknown_syntax(first if isinstance(first, exp.Expr) else node)
+
+
+def unknown_syntax(node: exp.Expr) -> SqlError:
+    """Return the refusal of a part of a statement that has no translation."""
+    return unsupported(f"this syntax: {spelling(node)}", OTHER_DIALECT)
 
 
 def unwrapped(node: exp.Expr) -> exp.Expr:
