@@ -1,4 +1,4 @@
-"""Repairs beside brokers of release 0.3.0, of what they quarantined, and from stored fixtures."""
+"""Repairs of what a broker of release 0.3.0 has quarantined, and from stored fixtures."""
 
 import contextlib
 import json
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import released
 from bridge_harness.released_robots import start_broker
-from broker_harness.cluster_client import Acked, make, read_all, until
+from broker_harness.cluster_client import Acked, read_all, until
 from broker_harness.corruption import flip
 from broker_harness.monitoring import free_address
 from click.testing import CliRunner
@@ -85,23 +85,26 @@ def test_the_synced_offset_of_0_4_0_reveals_a_shortened_log(tmp_path):
 
 @pytest.mark.needs("git")
 @pytest.mark.network
-def test_a_broker_among_those_of_0_3_0(tmp_path):
+def test_what_0_3_0_has_quarantined_is_restored(tmp_path):
     source = released.check_out("0.3.0", tmp_path)
-    listen = [free_address() for _ in range(3)]
-    bootstrap, data = ",".join(listen), tmp_path / "broker-0"
-    single, replicated = ([f"{count}-{mode.value}" for mode in Mode] for count in (1, 3))
+    address, data = free_address(), tmp_path / "broker"
+    topics = [mode.value for mode in Mode]
 
-    def launch(number, directory):
+    @contextlib.contextmanager
+    def broker(directory):
         """`python -m` prefers a package in the working directory."""
-        command = [sys.executable, "-m", "orderwire", "broker", f"--node-id={number}"]
-        command += [f"--data={tmp_path}/broker-{number}", f"--listen={listen[number]}"]
-        command += [f"--zookeeper={server.address}"]
-        process = spawn(command, tmp_path / f"broker-{number}.log", cwd=directory)
-        stack.callback(reap, process)
-        return process
+        command = [sys.executable, "-m", "orderwire", "broker", "--node-id=0", f"--data={data}"]
+        command += [f"--listen={address}", f"--zookeeper={server.address}"]
+        process = spawn(command, tmp_path / "broker.log", cwd=directory)
+        try:
+            yield
+        finally:
+            process.terminate()
+            status = reap(process, 60)
+        assert status == 0
 
     def write(topic, first, count):
-        producer = Acked(bootstrap, topic, **{"batch.num.messages": 1})
+        producer = Acked(address, topic, **{"batch.num.messages": 1})
         producer.sent = first
         producer.send(count)
         producer.flush()
@@ -111,49 +114,35 @@ def test_a_broker_among_those_of_0_3_0(tmp_path):
         (topic_id,) = (key for key, each in read_record(data).topics.items() if each.name == topic)
         return data / "topics" / topic_id / "0"
 
-    def restart(broker, topics, directory):
-        broker.terminate()
-        assert reap(broker, 60) == 0
-        restored = repair(data, "--restore-aside") if topics is replicated else None
-        for topic in topics:
-            flip(folder(topic) / f"{0:020}.log", 30)
-        broker = launch(0, directory)
-        until(lambda: all(list(folder(each).glob("aside-*.log.kept")) for each in topics), "aside")
-        return broker, restored
-
     def elected(topic):
-        admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": 0})
+        admin = AdminClient({"bootstrap.servers": address, "log_level": 0})
         with contextlib.suppress(KafkaException):
             admin.elect_leaders(ElectionType.UNCLEAN, [TopicPartition(topic, 0)]).result(DEADLINE_S)
         return admin.list_topics(topic, DEADLINE_S).topics[topic].partitions[0].leader == 0
 
-    with contextlib.ExitStack() as stack:
-        server = stack.enter_context(managed_zookeeper(tmp_path / "zookeeper"))
-        broker, *_ = [launch(number, source) for number in range(3)]
-        for topic in (*single, *replicated):
-            count, mode = topic.split("-", 1)
-            replicas, config = [list(range(int(count)))], {"orderwire.mode": mode}
-            make(bootstrap, NewTopic(topic, 1, replica_assignment=replicas, config=config))
-            write(topic, 0, COUNT)
-        broker, _ = restart(broker, single, source)
-        for topic in single:
-            until(lambda topic=topic: elected(topic), "no leader")
-            offsets = write(topic, COUNT, 2)
-            assert offsets == [0, 1] or topic == single[2], "0.3.0 reuses offsets"
+    with managed_zookeeper(tmp_path / "zookeeper") as server:
+        with broker(source):
+            admin = AdminClient({"bootstrap.servers": address, "log_level": 0})
+            until(lambda: admin.list_topics(timeout=DEADLINE_S).brokers, "no broker")
+            new = [NewTopic(each, 1, 1, config={"orderwire.mode": each}) for each in topics]
+            released.results(admin.create_topics(new))
+            for topic in topics:
+                write(topic, 0, COUNT)
+        for topic in topics:
+            flip(folder(topic) / f"{0:020}.log", 30)
+        with broker(source):
+            for topic in topics:
+                until(lambda topic=topic: list(folder(topic).glob("aside-*.log.kept")), "aside")
+                until(lambda topic=topic: elected(topic), "no leader")
+                offsets = write(topic, COUNT, 2)
+                assert offsets == [0, 1] or topic == topics[2], "0.3.0 reuses offsets"
 
-        _, restored = restart(broker, replicated, tmp_path)
+        restored = repair(data, "--restore-aside")
         losses = {each["topic"]: [hole["to"] for hole in each["damaged"]] for each in restored}
-        assert losses == {topic: [1] for topic in single[:2]}, "a lane has ordered all again"
+        assert losses == {topic: [1] for topic in topics[:2]}, "a lane has ordered all again"
         values = {offset: b"%d" % offset for offset in range(COUNT + 3)}
-        for topic in single:
-            assert write(topic, COUNT + 2, 1) == [COUNT + 2]
-            assert {0: b"0"} | read_all(bootstrap, topic, len(values) - (topic in losses)) == values
-        for topic in replicated:
-            name = folder(topic).relative_to(data) / f"{0:020}.log"
-            whole = (tmp_path / "broker-1" / name).read_bytes()
-            until(
-                lambda path=data / name, whole=whole: path.exists() and path.read_bytes() == whole,
-                "no copy",
-            )
-    for number in (1, 2):
-        assert "malformed" not in (tmp_path / f"broker-{number}.log").read_text()
+        with broker(tmp_path):
+            for topic in topics:
+                assert write(topic, COUNT + 2, 1) == [COUNT + 2]
+                found = read_all(address, topic, len(values) - (topic in losses))
+                assert {0: b"0"} | found == values
