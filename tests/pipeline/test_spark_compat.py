@@ -80,8 +80,8 @@ def test_the_check_finds_such_a_use(source):
     [
         "from orderwire.pipeline import spark_session",
         "del pyspark.sql.types.VariantType; from orderwire.pipeline import align",
-        "from orderwire.cli.main import main\n"
-        "main(['lake', 'serve', '--lake=.', '--listen=127.0.0.1:0'])",
+        "import deltalake, pyarrow; deltalake.write_deltalake('t', pyarrow.table({'n': [1]}))\n"
+        "from orderwire.cli.main import main; main(['lake', 'sql', '--lake=.', 'SELECT 1'])",
     ],
 )
 def test_an_older_pyspark_is_named(use, tmp_path):
