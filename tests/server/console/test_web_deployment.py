@@ -154,5 +154,5 @@ def test_the_wheel_ships_the_static_files(tmp_path):
     ]
     subprocess.run(build, cwd=Path(__file__).parents[3], check=True, capture_output=True)
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
-        shipped = {Path(name).name for name in wheel.namelist() if "/web/static/" in name}
+        shipped = {Path(name).name for name in wheel.namelist() if "/console/static/" in name}
     assert shipped == {path.name for path in STATIC.iterdir()}
