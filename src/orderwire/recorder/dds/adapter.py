@@ -283,7 +283,7 @@ class DdsAdapter(Adapter):
                 check_at = now + CHECK_S
             elif incoming.is_trimming:
                 incoming.trim()
-            self._unreceived.watch_new(incoming.sources, now)
+            self._unreceived.watch(incoming.sources, now)
             is_rejoining = self._rejoining.is_busy(node)
             if is_rejoining and self._rejoining.advance(node, time.monotonic() + SLICE_S):
                 self._finish_rejoin(node, incoming, outgoing)

@@ -43,6 +43,8 @@ class DdsLosses:
         """By the id of a forgotten writer, the time of its last sample. The oldest is first."""
         self.checked_s = deque([time.monotonic()], maxlen=2)
         """The times of the last two checks. It takes two to find that a sample has expired."""
+        self.lossy: set[DdsSource] = set()
+        """The best-effort writers that have lost a sample. `Unreceived` removes those that left."""
 
     def add_writer(self, source: DdsSource) -> None:
         """Add a writer that the bridge has begun to read to the boot evidence, if it is new."""
@@ -143,6 +145,8 @@ class DdsLosses:
         `timestamp` is that of the sample after the lost ones, if there is one.
         """
         self._report.events["in", "lost"] += count
+        if not source.endpoint.profile.reliable:
+            self.lossy.add(source)
         text = f"samples of {source.reader.profile.topic!r} did not reach the bridge: {why}"
         if source.sequence:
             since_s = self._last_sample_s(source, timestamp)

@@ -16,7 +16,7 @@ from orderwire.recorder.dds.source import DdsSource
 from orderwire.records.node_graph import participant_of
 
 WATCH_S = 0.05
-"""The interval of the checks for a new best-effort writer's first fragment."""
+"""The interval of the checks for the fragments of a new or lossy best-effort writer."""
 FRAGMENTS_S = 0.5
 """How long a best-effort sample may take to arrive."""
 RETRANSMISSION_S = 5.0
@@ -40,8 +40,10 @@ class Unreceived:
         self._awaited: dict[DdsSource, _Awaited] = {}
         self._first_known: dict[DdsSource, int] = {}
         """Of the writers that have no sample: the first number that the bridge has learned."""
+        self._last_sent: dict[DdsSource, tuple[int, float]] = {}
+        """Of the lossy writers: the last known number, and since when it is known."""
         self.due_s = 0.0
-        """When `watch_new` next has work."""
+        """When `watch` next has work."""
         self._forwarded: dict[DdsSource, int] = {}
         """Each writer's `sequence` at the last check. One that has advanced is skipped."""
 
@@ -50,13 +52,20 @@ class Unreceived:
         if self.due_s == math.inf:
             self.due_s = 0.0
 
-    def watch_new(self, sources: Collection[DdsSource], now_s: float) -> None:
-        """Find the first fragment of each new best-effort writer, if that is due.
+    def watch(self, sources: Collection[DdsSource], now_s: float) -> None:
+        """Read the numbers that cannot wait for the next `check`, if that is due."""
+        if self._losses.lossy:
+            self.expect_new()
+        if now_s >= self.due_s:
+            self.due_s = math.inf
+            self._watch_new(sources, now_s)
+            self._watch_lossy(now_s)
+
+    def _watch_new(self, sources: Collection[DdsSource], now_s: float) -> None:
+        """Find the first fragment of each new best-effort writer.
 
         The samples from that one on were sent to the bridge, so a start does not excuse their loss.
         """
-        if now_s < self.due_s:
-            return
         receiver = self._node.receiver
         new = [
             each
@@ -66,14 +75,40 @@ class Unreceived:
             and not receiver.knows(each.writer)
             and self._numbers_are_samples(each)
         ]
-        self.due_s = now_s + WATCH_S if new else math.inf
-        numbers = self._node.last_numbers([each.writer for each in new]) if new else {}
+        numbers = self._watched_numbers(new, now_s)
         for source in new:
             if (first := numbers.get(source.writer)) and not receiver.knows(source.writer):
                 self._losses.begin_at(source, first)
 
+    def _watch_lossy(self, now_s: float) -> None:
+        """Keep the lossy writers' last numbers, which Cyclone forgets as soon as they leave."""
+        lossy = self._losses.lossy
+        lossy -= {each for each in lossy if each.left_at or not self._numbers_are_samples(each)}
+        numbers = self._watched_numbers(lossy, now_s)
+        for source in lossy:
+            known, _ = self._last_sent.get(source, (0, 0))
+            if (sent := numbers.get(source.writer, 0)) > known:
+                self._last_sent[source] = sent, now_s
+
+    def _watched_numbers(self, sources: Collection[DdsSource], now_s: float) -> dict[bytes, int]:
+        """Return these writers' last numbers, and schedule the next `watch` if there are any."""
+        if not sources:
+            return {}
+        self.due_s = now_s + WATCH_S
+        return self._node.last_numbers([each.writer for each in sources])
+
+    def _count_departed(self, now_s: float) -> None:
+        """Count the lost last samples of the lossy writers that have left."""
+        for source, (sent, since_s) in list(self._last_sent.items()):
+            if source.left_at is not None and now_s >= since_s + FRAGMENTS_S:
+                del self._last_sent[source]
+                is_missing = sent > self._node.receiver.last_number(source.writer)
+                if is_missing and self._numbers_are_samples(source):
+                    self._losses.count_unreceived(source, 0, sent, since_s)
+
     def check(self, sources: Collection[DdsSource], now_s: float, *, is_stopping: bool) -> None:
         """Count the samples that have been missing for too long."""
+        self._count_departed(now_s)
         before = self._forwarded
         self._forwarded = {each: each.sequence for each in sources}
         idle = [each for each in sources if before.get(each, 0) == each.sequence]
