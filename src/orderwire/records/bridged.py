@@ -34,6 +34,10 @@ SUPERSEDED = b"superseded"
 
 Such a value may come from a server that has crashed, so it replaces no current value.
 """
+QUEUED_HEADER = "mqtt-queued"
+"""Is `1` if a message waited in its server's queue, so it was published before its record time."""
+REPEAT_HEADER = "mqtt-repeat"
+"""Is `1` if a message may repeat one that is already stored."""
 LATCHED_DEPTH_MAX = 256
 """The most latched messages of one publisher that a window needs, however deep its history is."""
 _WRITER_BYTES_MAX = 64
