@@ -28,6 +28,14 @@ AHEAD_MS_MAX = 300_000
 """A reading that is dated later than this after it was recorded is from the future."""
 REPLAYED = "replayed"
 """The quality of a value that is older than its record, and valid only at a time of its own."""
+QUEUED = "queued"
+"""The quality of a reading that waited in a server's queue, and has only its time of arrival."""
+AMBIGUOUS_TIME = "ambiguous_time"
+"""The quality of a reading whose local time fits two instants, because the clocks were changed."""
+MAYBE_REPEATED = "maybe_repeated"
+"""The quality of a reading whose message may repeat a stored one."""
+USABLE = (REPLAYED, QUEUED, AMBIGUOUS_TIME)
+"""The marks that concern only a reading's time. A reading with one of them, or none, is usable."""
 
 
 class TagReading(msgspec.Struct, gc=False):
