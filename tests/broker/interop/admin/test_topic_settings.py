@@ -169,7 +169,7 @@ def set_quota(raw, client_id, key, value):
 
 @pytest.mark.parametrize("key", ["producer_byte_rate", "consumer_byte_rate"])
 def test_exceeding_a_quota_mutes_the_connection(broker, admin, key):
-    topic = create(admin)
+    topic = create(admin, retention_ms="-1")  # the record is dated 1970
     write = produce_request(topic, build_batch([KafkaRecord(bytes(104_000))]))
 
     def timed_request():
