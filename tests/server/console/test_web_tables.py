@@ -266,6 +266,19 @@ def test_a_download_has_every_reading_exactly(site):
     assert downloaded(site, "long", column="n", device="b")[1][1:] == rows[::2]
 
 
+def test_a_download_writes_numbers_without_an_exponent_unless_they_are_extreme(site):
+    written = ["123456789012", "-1234567890123.25", "0.00000012", "3.4028235e+38", "5e-324", "inf"]
+    columns = {
+        "_time": times([START + n for n in range(len(written))]),
+        "double": list(map(float, written)),
+        "single": pa.array([21.3, 1e10, *[None] * 4], pa.float32()),
+    }
+    write_deltalake(site.lake / "digits", pa.table(columns))
+    _, (_, *rows) = downloaded(site, "digits", column=["double", "single"])
+    assert [row[2] for row in rows] == written
+    assert [row[3] for row in rows[:2]] == ["21.3", "10000000000"]
+
+
 def test_a_download_that_fails_later_does_not_look_complete(monkeypatch):
     def failing(*_):
         yield b"first"

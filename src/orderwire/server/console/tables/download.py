@@ -4,6 +4,7 @@ import codecs
 from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
+from decimal import Decimal
 
 import pyarrow as pa
 
@@ -15,6 +16,8 @@ from orderwire.server.console.tables.selection import any_of, selection_of
 from orderwire.server.console.tables.view import View
 
 _PIECE_ROWS = 8_192
+_PLAIN_DIGITS_MAX = 21
+"""A number with more digits before the point, or as many zeros after it, keeps its exponent."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -66,8 +69,17 @@ def _fields(column: pa.Array) -> list[str]:
         texts = [None if each is None else b64encode(each).decode() for each in column.to_pylist()]
     else:
         texts = column.cast(pa.large_string()).to_pylist()
-    quoted = {text: "" if text is None else csv_field(text) for text in set(texts)}
-    return [quoted[text] for text in texts]
+    is_fraction = pa.types.is_floating(column.type) or pa.types.is_decimal(column.type)
+    spell = _plain_number if is_fraction else csv_field
+    fields = {text: "" if text is None else spell(text) for text in set(texts)}
+    return [fields[text] for text in texts]
+
+
+def _plain_number(text: str) -> str:
+    """Write `1.2e+11` as `120000000000`."""
+    if "e" not in text.lower() or abs(Decimal(text).adjusted()) >= _PLAIN_DIGITS_MAX:
+        return text
+    return f"{Decimal(text):f}"
 
 
 def _lines(rows: Iterable[Iterable[str]]) -> bytes:
