@@ -4,16 +4,14 @@ import json
 from contextlib import ExitStack
 from types import SimpleNamespace
 
-import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
-from deltalake import write_deltalake
 from loopback import free_members
 from playwright.sync_api import expect
 from polling import DEADLINE_S
-from web_harness.console import chromium, console
-from web_harness.lakes import ingest_with_a_gap, times, write_tags
+from web_harness.console import console
+from web_harness.pages import MARKUP, card
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, Trace, Unordered
 from orderwire.server.broker import BrokerProcess
@@ -26,16 +24,8 @@ from orderwire_lab.generators.synthetic import (
 
 pytestmark = pytest.mark.needs("chromium")
 
-MARKUP = "<img/src=x/onerror=alert(1)>"
 VIEWS = ("topology", "traffic", "brokers", "consumers", "messages?topic=log", "audit")
-VIEWS += ("messages", "brokers?topic=log", "tables?table=marked&range=all")
-expect.set_options(timeout=DEADLINE_S * 1_000)
-
-
-@pytest.fixture(scope="module")
-def browser():
-    with chromium() as launched:
-        yield launched
+VIEWS += ("messages", "brokers?topic=log")
 
 
 @pytest.fixture(scope="module")
@@ -62,35 +52,8 @@ def system(tmp_path_factory):
         for number in range(12):
             ana.writer(Topic(f"{MARKUP}/{number}", Fifo(domain=MARKUP)))
         ben.reader(Topic(f"{MARKUP}/7", Unordered()))
-        marked = {"_time": times([10**12]), "_topic_name": [MARKUP], MARKUP * 3: [1.5]}
-        write_deltalake(folder / "lake/marked", pa.table(marked))
-        files = f"--audit={folder}/trace.parquet", f"--lake={folder}/lake"
-        api = stack.enter_context(console(f"--brokers={broker}", *files))
-        yield SimpleNamespace(url=api.url, ana=ana, broker=broker, lake=folder / "lake")
-
-
-@pytest.fixture
-def page(browser):
-    """A page that must run without script errors, injected elements or outside requests."""
-    problems = []
-
-    def logged(message):
-        for_maps = "data:image/webp" in message.text  # Plotly 6 probes for WebP support
-        if "Content Security Policy" in message.text and not for_maps:
-            problems.append(message.text)
-
-    with browser.new_page(timezone_id="Europe/Berlin") as opened:
-        opened.set_default_timeout(DEADLINE_S * 1_000)
-        opened.on("console", logged)
-        opened.on("pageerror", problems.append)
-        opened.on("request", lambda r: r.url.startswith("http://127.0.0.1:") or problems.append(r))
-        yield opened
-        assert opened.locator("img[src^=x]").count() == 0
-    assert problems == []
-
-
-def card(page, heading):
-    return page.locator("section", has=page.get_by_role("heading", name=heading, exact=True))
+        api = stack.enter_context(console(f"--brokers={broker}", f"--audit={folder}/trace.parquet"))
+        yield SimpleNamespace(url=api.url, ana=ana, broker=broker)
 
 
 def is_cut(cell):
@@ -250,99 +213,6 @@ def test_each_violation_has_a_diagram(page, system):
     page.get_by_role("button", name="Audit", exact=True).click()
     expect(card(page, "trace").locator("tr", has_text="FIFO order")).to_contain_text("VALID")
     expect(page.locator(".violation")).to_have_count(0)
-
-
-def test_a_tables_history_with_its_gaps_and_its_view_in_the_url(page, system, tmp_path):
-    with BrokerProcess.start(tmp_path) as broker:
-        lossy, whole = ingest_with_a_gap(broker.address, system.lake)
-    page.goto(f"{system.url}#tables")
-    page.get_by_role("button", name="Show all rows").click()
-    page.get_by_role("checkbox", name=MARKUP, exact=True).check()
-    figures = [MARKUP, *["1.5"] * 3, "1", "100 %"]
-    expect(card(page, f'["{MARKUP * 3}"]').locator("td")).to_have_text(figures)
-    expect(card(page, "Gaps")).to_contain_text("no account of this table")
-
-    page.locator("select[name=table]").select_option(label="plant")
-    chart = card(page, "n")
-    expect(chart.locator("td[data-label=Values]")).to_have_text("51")
-    page.get_by_role("checkbox", name=whole).check()
-    expect(card(page, "Gaps")).to_contain_text("No gaps are known")
-    expect(chart.locator(".shapelayer path")).to_have_count(0)
-    page.get_by_role("checkbox", name=lossy).check()
-    for _ in range(2):
-        expect(chart.locator("td[data-label=Mean]")).to_have_text(["15.5", "16"])
-        expect(chart.locator(".shapelayer path")).to_have_count(1)
-        expect(card(page, "Gaps").locator("td[data-label=Samples]")).to_have_text("9")
-        expect(page.get_by_role("checkbox", name=lossy)).to_be_checked()
-        page.reload()
-
-    expect(chart.locator(".shapelayer path")).to_have_count(1)
-    area = chart.locator(".nsewdrag").bounding_box()
-    page.mouse.move(area["x"] + area["width"] * 0.05, area["y"] + 50)
-    page.mouse.down()
-    page.mouse.move(area["x"] + area["width"] * 0.26, area["y"] + 50, steps=3)
-    page.mouse.up()
-    expect(chart.locator("td[data-label=Maximum]")).to_have_text(["8", "8"])
-    assert "&from=2023-11-14T22%3A13%3A22" in page.url
-    page.go_back()
-    expect(chart.locator("td[data-label=Maximum]")).to_have_text(["30", "30"])
-    page.get_by_label("From (Europe/Berlin)").fill("2023-11-14T23:13:45")
-    page.get_by_role("button", name="Show", exact=True).click()
-    expect(chart.locator("td[data-label=Minimum]")).to_have_text(["25", "25"])
-
-
-def test_tags_are_found_drawn_in_local_time_and_downloaded(page, system):
-    midnight, hour = 1_761_429_600_000, 3_600_000  # 26 October 2025 has 25 hours in Berlin
-    readings = [(midnight, f"hall/{n}", "rpm", n) for n in range(20)]
-    for hours, watts, state in ((-99, 0, "OFF"), (2, 2_000, MARKUP), (4.5, 0, "OFF")):
-        at = midnight + int(hours * hour)
-        readings += [(at, "Living room", "power", watts), (at, "Living room", MARKUP, state)]
-    write_tags(system.lake / "tagged", [*readings, (None, "Cam", "value", b"abc", "replayed")])
-    page.goto(f"{system.url}#tables?table=tagged&from=2025-10-25T22:00&to=2025-10-26T23:00")
-    tags = card(page, "Tags")
-    first = tags.locator("tbody tr").first.locator("td")
-    expect(first).to_have_text(["Camvalue", "3 B replayed", "unknown"])
-    expect(tags).to_contain_text("of 23")
-    tags.get_by_placeholder("Filter").fill("living")
-    expect(tags.locator("td[data-label='Last value']")).to_have_text(["OFF", "0"])
-    tags.get_by_role("checkbox", name="power").check()
-    tags.get_by_role("checkbox", name=MARKUP).check()
-    expect(page.locator("td[data-label=State]")).to_have_text(["OFF", MARKUP])
-    expect(page.locator("td[data-label^='Time (']")).to_have_text(["22:30:00", "2:30:00"])
-    expect(page.locator("td[data-label=Mean]")).to_have_text("200")
-    page.get_by_role("button", name="Remove").last.click()
-    expect(tags.get_by_role("checkbox", name=MARKUP)).not_to_be_checked()
-
-    expect(page.locator("input[name=to]")).to_have_value("2025-10-27T00:00")
-    page.locator("input[name=to]").fill("2025-10-26T04:00")
-    page.get_by_role("button", name="Show", exact=True).click()
-    ticks = ["00:00", "01:00", "02:00", "02:00UTC+01:00", "03:00", "04:00"]
-    expect(page.locator(".xtick")).to_contain_text(ticks)
-    with page.expect_download() as saving:
-        page.get_by_role("link", name="Download CSV").click()
-    assert saving.value.suggested_filename == "tagged-Living-room-power.csv"
-    lines = saving.value.path().read_text(encoding="utf-8").splitlines()
-    assert [line.split(",")[1][11:] for line in lines[1:]] == ["02:00:00", "03:30:00"]
-
-    # A link in a wide table's form, to a time without readings in the repeated hour.
-    page.set_viewport_size({"width": 390, "height": 800})
-    view = "column=power&device=Living+room&from=2025-10-26T01:10&to=2025-10-26T01:20"
-    page.goto(f"{system.url}#tables?table=tagged&{view}")
-    expect(page.locator("td[data-label=Mean]")).to_have_text("2,000")
-    page.get_by_role("button", name="Show", exact=True).click()
-    assert "from=2025-10-26T01%3A10%3A00" in page.url
-    assert page.evaluate("document.documentElement.scrollWidth") == 390
-
-
-def test_the_tables_page_explains_a_wrong_url(page, system):
-    for view, message in (
-        (f"table={MARKUP}", f"has no table '{MARKUP}'"),
-        ("table=marked&column=gone", "has no numeric column 'gone'"),
-        ("table=marked&from=soon", "A time in the URL is invalid"),
-        ("table=marked&from=2026-02-01&to=2026-01-01", "choose an end after its start"),
-    ):
-        page.goto(f"{system.url}#tables?{view}")
-        expect(page.get_by_role("alert")).to_contain_text(message)
 
 
 def test_no_view_overflows_a_phone(page, system):

@@ -121,6 +121,10 @@ def _json(content: Any, status: int = 200) -> Response:
     return Response(msgspec.json.encode(content), status, media_type="application/json")
 
 
+async def _ping(_: Request) -> Response:
+    return _json({})
+
+
 def _failure(_: Request, error: Exception) -> Response:
     if isinstance(error, HTTPException):
         return _json({"error": error.detail}, error.status_code)
@@ -215,6 +219,7 @@ class Console:
                     ),
                 ),
                 Mount("/static", StaticFiles(directory=STATIC)),
+                Route("/api/ping", _ping),
                 Route("/api/messages", partial(self._decoded, MessageSelection, read_page)),
                 Route("/api/messages/value", self._value),
                 Route("/api/messages/series", partial(self._decoded, Charted, read_series)),

@@ -1,11 +1,14 @@
 // Brokers, partitions and consumer groups.
-import { badge, bothNames, bytes, card, count, empty, failure, get, grid, h, link, list, rate, scope, summary, table, tiles } from "./elements.js";
+import { badge, banner, bothNames, bytes, card, count, empty, grid, h, link, list, rate, scope, tiles } from "./elements.js";
+import { get, live } from "./live.js";
+import { summary, table } from "./paged.js";
 
+const SETTINGS_MS = 10_000;
 const TONES = { up: "good", down: "bad", "in sync": "good", "under-replicated": "warn", offline: "bad", stable: "good", empty: "", dead: "bad" };
 const state = (text) => (text ? badge(text, TONES[text] ?? "warn") : "–");
 const alarming = (value) => h("span", { class: value ? "bad" : "" }, count(value));
 const headline = (figures) =>
-  summary("cluster", (all) => [...all.warnings.map((text) => h("p", { class: "banner", role: "status" }, text)), tiles(figures(all))]);
+  summary("cluster", (all) => [all.warnings.map((text) => banner(text)), tiles(figures(all))]);
 const replicas = (ids, row) =>
   ids.map((id) => {
     const inSync = !row.behind.includes(id);
@@ -14,15 +17,13 @@ const replicas = (ids, row) =>
 const noTopics = () => empty("No topics", "Create one with ", h("code", {}, "orderwire topic create NAME"), ".");
 
 function settings(topic) {
-  const body = h("div", {}, h("div", { class: "empty" }, "Loading…"));
   const columns = [
     ["Setting", "name", null, "name"],
     ["Value", "value", null, "name"],
     ["Set by", "source", (source) => badge(source, source === "topic" ? "chosen" : "")],
   ];
-  const load = () => get("cluster/settings", { topic }).then(({ rows }) => grid(columns, rows), failure).then((shown) => body.replaceChildren(shown));
-  load();
-  return { node: card("Settings", h("button", { onclick: load }, "Reload"), body) };
+  const body = live(async ({ get }) => grid(columns, (await get("cluster/settings", { topic })).rows), { every: SETTINGS_MS });
+  return { node: card("Settings", null, body.node) };
 }
 
 export function brokers({ topic }) {
@@ -85,11 +86,10 @@ export function brokers({ topic }) {
     ["Offline", count(all.offline), "partitions", all.offline && "bad"],
     ["Size", bytes(all.bytes), all.bytes_error || "of all replicas"],
   ]);
-  return { live: true, subject: "The brokers are", parts: [figures, ...(topic ? [partitions, settings(topic)] : [...overview, partitions])] };
+  return { subject: "The brokers are", parts: [figures, ...(topic ? [partitions, settings(topic)] : [...overview, partitions])] };
 }
 
 export const consumers = ({ group }) => ({
-  live: true,
   subject: "The brokers are",
   parts: [
     headline((all) => [["Consumer groups", count(all.groups)], ["Members", count(all.members)], ["Total lag", count(all.lag), "offsets"]]),

@@ -1,11 +1,24 @@
 // Building blocks. Strings only ever become text nodes or attribute values, never markup.
 
+/** Each element's handlers by event type. They are looked up at each event, so that `patch` can exchange them. */
+export const listeners = new WeakMap();
+const dispatch = (event) => listeners.get(event.currentTarget)[event.type]?.(event);
+
+export function listen(element, handlers = {}) {
+  listeners.set(element, handlers);
+  for (const type of Object.keys(handlers)) element.addEventListener(type, dispatch);
+}
+
+export const flatten = (children) => children.flat(Infinity).filter((child) => child !== false && child != null && child !== "");
+
 function fill(element, attributes, children) {
+  const handlers = {};
   for (const [name, value] of Object.entries(attributes)) {
-    if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
+    if (name.startsWith("on")) handlers[name.slice(2)] = value;
     else if (value !== false && value != null) element.setAttribute(name, value === true ? "" : value);
   }
-  element.append(...children.flat(Infinity).filter((child) => child !== false && child != null));
+  listen(element, handlers);
+  element.append(...flatten(children));
   return element;
 }
 
@@ -21,20 +34,37 @@ export const go = (view, values) => (location.hash = `${view}?${query(values)}`)
 /** A Kafka topic, with the persistent topics that it stores if their names differ. */
 export const bothNames = (kafkaTopic, names) => [kafkaTopic, names?.length > 0 && h("small", { class: "line" }, list(names))];
 export const badge = (text, tone = "") => h("span", { class: `badge ${tone}` }, text);
+export const code = (text) => h("code", {}, text);
+export const note = (...text) => h("p", { class: "note" }, text);
+export const banner = (...text) => h("p", { class: "banner", role: "status" }, text);
 export const empty = (heading, ...text) => h("div", { class: "empty" }, h("h3", {}, heading), h("p", {}, text));
 export const failure = (error) => h("div", { class: "empty error", role: "alert" }, h("p", { class: "cause" }, error.message));
-
-export async function get(path, values = {}, signal = null) {
-  const response = await fetch(new URL(`api/${path}?${query(values)}`, location.origin + location.pathname), { signal });
-  const isJson = response.headers.get("content-type") === "application/json";
-  const body = isJson ? await response.json() : { error: await response.text() };
-  if (!response.ok) throw Object.assign(new Error(body.error), body, { status: response.status });
-  return body;
-}
 
 const formatter = (format) => (value) => (value == null ? "–" : format(value));
 const digits = (value) => value.toLocaleString("en", Math.abs(value) < 100 ? { maximumSignificantDigits: 2 } : { maximumFractionDigits: 0 });
 export const count = formatter((value) => value.toLocaleString("en"));
+
+const DIGITS_MIN = 6;
+const DIGITS_MAX = 15;
+const ROUNDING_ERROR = 1e-12;
+
+/**
+ * Format a reading. Alone, it keeps all its digits. Among `others`, such as a mean between its minimum and
+ * maximum, it is rounded to three digits of their smallest difference: 12345.80512 beside 12345.62 is 12,345.805.
+ */
+export function number(value, others = []) {
+  if (!Number.isFinite(value)) return String(value ?? "–");
+  const size = Math.abs(value);
+  if (size <= Number.MAX_SAFE_INTEGER && Number.isInteger(value)) return count(value);
+  const sorted = [value, ...others].filter(Number.isFinite).sort((a, b) => a - b);
+  const step = Math.min(...sorted.slice(1).map((each, at) => each - sorted[at]).filter((each) => each > size * ROUNDING_ERROR));
+  const isPlain = size >= 1e-6 && size <= Number.MAX_SAFE_INTEGER;
+  const place = (each) => Math.floor(Math.log10(each));
+  const needed = step === Infinity ? DIGITS_MAX : Math.max(DIGITS_MIN, place(size) - place(step) + 3, isPlain ? place(size) + 1 : 0);
+  const maximumSignificantDigits = Math.min(DIGITS_MAX, needed);
+  return value.toLocaleString("en", { maximumSignificantDigits, notation: isPlain ? "standard" : "scientific" }).replace("E", "e");
+}
+
 export const rate = formatter(digits);
 export const millis = formatter((value) => `${digits(value || 0)} ms`);
 const TIME_UNITS = [["days", 86400], ["h", 3600], ["min", 60]];
@@ -42,6 +72,7 @@ export const duration = formatter((seconds) => {
   const [unit, size] = TIME_UNITS.find(([, size]) => seconds >= 2 * size) ?? (seconds < 1 ? ["ms", 0.001] : ["s", 1]);
   return `${digits(seconds / size)} ${unit}`;
 });
+export const ago = formatter((seconds) => (seconds < 1 ? "just now" : `${duration(Math.round(seconds))} ago`));
 export const bytes = formatter((value) => {
   const power = Math.min(3, Math.floor(Math.log2(value || 1) / 10));
   return `${digits(value / 1024 ** Math.max(0, power))} ${["B", "KiB", "MiB", "GiB"][Math.max(0, power)]}`;
@@ -58,12 +89,6 @@ export const tiles = (figures) =>
     h("div", { class: `card tile ${tone || ""}` }, h("span", {}, label), h("strong", {}, value), h("small", {}, remark || "\u00a0")),
   ));
 
-/** A component that renders a source's summary. */
-export function summary(source, render) {
-  const node = h("div", { class: "view" });
-  return { node, refresh: async () => node.replaceChildren(...[await render(await get(source))].flat()) };
-}
-
 export function pager({ page, total }, size, turn) {
   if (total <= size) return "";
   const last = Math.min(total, (page + 1) * size);
@@ -74,53 +99,8 @@ export function pager({ page, total }, size, turn) {
   );
 }
 
-/** A card whose rows the server filters, sorts and pages. `render(rows, state, change)` shows them, and `received` gets each response. */
-export function paged({ heading, path, size = 15, where = {}, sort = "", problems, nothing, render, controls, received }) {
-  const state = { page: 0, size, q: "", sort, ...where };
-  const body = h("div");
-  let loading = new AbortController();
-  let rendered = "";
-  async function refresh() {
-    loading.abort();
-    const { signal } = (loading = new AbortController());
-    const result = await get(path, state, signal).catch((error) => signal.aborted || Promise.reject(error));
-    if (signal.aborted) return;
-    received?.(result);
-    const text = JSON.stringify([result, state, innerWidth]);
-    const selection = getSelection();
-    const selecting = !selection.isCollapsed && body.contains(selection.anchorNode);
-    if (text === rendered || selecting) return;
-    rendered = text;
-    state.page = result.page;
-    const none = state.q || state.problems ? empty("No matches", "Change the filter to see more.") : nothing();
-    const { scrollLeft = 0, scrollTop = 0 } = body.firstChild ?? {};
-    const focusable = () => [".pager button", "th button", "a", "input"].flatMap((each) => [...body.querySelectorAll(each)]);
-    const focused = focusable().indexOf(document.activeElement);
-    body.replaceChildren(result.total ? render(result.rows, state, change) : none, pager(result, size, (page) => change({ page })));
-    body.firstChild.scrollTo(scrollLeft, scrollTop);
-    focusable()[focused]?.focus({ preventScroll: true });
-  }
-  function change(values) {
-    Object.assign(state, { page: 0 }, values);
-    getSelection().containsNode(body, true) && getSelection().removeAllRanges();
-    reload();
-  }
-  function reload() {
-    return refresh().catch((error) => {
-      rendered = "";
-      body.replaceChildren(failure(error));
-    });
-  }
-  const node = card(heading, [
-    controls,
-    problems && h("label", { class: "check" }, h("input", { type: "checkbox", onchange: (event) => change({ problems: event.target.checked }) }), problems),
-    h("input", { type: "search", value: state.q, placeholder: "Filter", "aria-label": `Filter: ${heading}`, oninput: (event) => change({ q: event.target.value }) }),
-  ], body);
-  return { node, refresh, reload };
-}
-
-/** Columns are [heading, key, render, class]. Without `change` the table cannot be sorted. */
-export function grid(columns, rows, state = {}, change = null) {
+/** Columns are [heading, key, render, class]. Without `change` the table cannot be sorted. `keyOf(row)` lets rows keep their nodes when they move. */
+export function grid(columns, rows, state = {}, change = null, keyOf = (row) => row[columns[0][1]]) {
   const header = ([heading, key, , kind]) => {
     const order = { [key]: "ascending", [`-${key}`]: "descending" }[state.sort];
     const [first, second] = kind === "number" ? [`-${key}`, key] : [key, `-${key}`];
@@ -132,11 +112,11 @@ export function grid(columns, rows, state = {}, change = null) {
     h("td", { class: kind, "data-label": heading }, render ? render(row[key], row) : row[key] ?? "–");
   return h("div", { class: "scroll" }, h("table", {},
     h("thead", {}, h("tr", {}, columns.map(header))),
-    h("tbody", {}, rows.map((row) => h("tr", {}, columns.map(cell(row))))),
+    h("tbody", {}, rows.map((row) => h("tr", { "data-key": keyOf(row) }, columns.map(cell(row))))),
   ));
 }
 
-export const table = ({ columns, ...options }) => paged({ ...options, render: (...given) => grid(columns, ...given) });
-
 /** Show the filter of a detail table, with a link that removes it. */
 export const scope = (view, value) => value != null && h("a", { class: "scope", href: `#${view}`, title: "Show all" }, h("span", {}, value), "×");
+export { get } from "./live.js";
+export { paged } from "./paged.js";

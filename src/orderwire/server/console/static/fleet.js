@@ -1,14 +1,13 @@
 // Recording sources, their losses, and the ingests.
-import { badge, bytes, count, duration, empty, h, link, list, rate, scope, summary, table, tiles } from "./elements.js";
+import { ago, badge, banner, bytes, code, count, duration, empty, h, link, list, rate, scope, tiles } from "./elements.js";
 import { utc } from "./message.js";
+import { summary, table } from "./paged.js";
 
 const TONES = { online: "good", running: "good", finished: "", "switched off": "", offline: "bad", "partly offline": "bad", dead: "bad", failed: "bad" };
 const CLOCK_ALARM_MS = 1000;
 
 const line = (text) => h("small", { class: "line" }, text);
-const code = (text) => h("code", {}, text);
 const alarming = (text, alarm) => h("span", { class: alarm ? "bad" : "" }, text);
-const ago = (seconds) => (seconds < 1 ? "just now" : `${duration(seconds)} ago`);
 const time = (ms) => utc(ms).slice(0, 19);
 const gaps = (n) => `${count(n)} ${n === 1 ? "gap" : "gaps"} of unknown size`;
 const state = (text, age) => [badge(text, TONES[text] ?? "warn"), TONES[text] !== "good" && line(`reported ${ago(age)}`)];
@@ -31,7 +30,7 @@ const lost = (total, row) => [
 const offset = (ms) => (ms == null ? "–" : alarming(`${ms < 0 ? "−" : ms > 0 ? "+" : ""}${duration(Math.abs(ms) / 1000)}`, Math.abs(ms) > CLOCK_ALARM_MS));
 const certificate = (ms, { certificate_left_s: left, certificate_due: due }) =>
   (ms == null ? "–" : [alarming(left > 0 ? `${duration(left)} left` : "expired", due), line(time(ms).slice(0, 10))]);
-const renewal = (n) => h("p", { class: "banner", role: "status" },
+const renewal = (n) => banner(
   `${count(n)} ${n === 1 ? "source has" : "sources have"} a certificate that has expired, or expires within 30 days. Renew with `, code("orderwire certs DIR --renew"), ".");
 
 function ingestRemark({ ingests, ingests_down }) {
@@ -40,8 +39,8 @@ function ingestRemark({ ingests, ingests_down }) {
 }
 
 const headline = () => summary("fleet", (all) => [
-  ...all.warnings.map((text) => h("p", { class: "banner", role: "status" }, text)),
-  ...(all.certificates_due ? [renewal(all.certificates_due)] : []),
+  all.warnings.map((text) => banner(text)),
+  all.certificates_due > 0 && renewal(all.certificates_due),
   tiles([
     ["Sources online", `${count(all.online)} of ${count(all.sources)}`, all.switched_off ? `${count(all.switched_off)} switched off` : "", all.online + all.switched_off < all.sources && "bad"],
     ["Samples per second", rate(all.rate), "of the sources that report"],
@@ -174,5 +173,5 @@ export function fleet({ source }) {
     ],
   });
   const retiring = { node: h("p", { class: "muted" }, code("orderwire fleet retire NAME"), " removes a source that is no longer in use.") };
-  return { live: true, subject: "The brokers are", parts: source == null ? [headline(), sources, ingests, losses, lakeGaps(), unreadableLakes(), kept(), windows(), startups()] : [sources, losses, lakeGaps(source), kept(source), windows(source), startups(source), retiring] };
+  return { subject: "The brokers are", parts: source == null ? [headline(), sources, ingests, losses, lakeGaps(), unreadableLakes(), kept(), windows(), startups()] : [sources, losses, lakeGaps(source), kept(source), windows(source), startups(source), retiring] };
 }

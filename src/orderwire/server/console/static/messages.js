@@ -1,6 +1,7 @@
 // The message browser: pages of the log, and new messages as they are written.
 import { topicInput } from "./cluster.js";
-import { bothNames, bytes, card, count, empty, failure, get, go, h, link, list, table } from "./elements.js";
+import { bothNames, bytes, card, count, empty, failure, get, go, h, link, list } from "./elements.js";
+import { table } from "./paged.js";
 import { message, titles, utc } from "./message.js";
 import { chart, chosenField } from "./series.js";
 

@@ -1,5 +1,6 @@
 // Participants and topics as a graph: writers on the left, readers on the right.
-import { count, empty, h, list, millis, paged, query, rate, summary, svg, table, tiles } from "./elements.js";
+import { count, empty, h, list, millis, query, rate, svg, tiles } from "./elements.js";
+import { paged, summary, table } from "./paged.js";
 
 // Each column's position and width.
 const WIDE = { writers: [0, 230], topics: [410, 340], readers: [930, 230] };
@@ -16,24 +17,26 @@ function graph(topics) {
   const height = Math.max(topics.length * 72, Math.max(writers.length, readers.length) * 38);
   const place = (items) => new Map(items.map((item, index) => [item, TOP + ((index + 0.5) * height) / items.length]));
   const y = { writers: place(writers), topics: place(topics), readers: place(readers) };
+  const idOf = (item) => [...topics, ...writers, ...readers].indexOf(item);
   const edges = [];
 
   function edge(left, from, right, to, reason) {
     const [x1, x2] = [columns[left][0] + columns[left][1], columns[right][0] - 6];
     const [y1, y2, middle] = [y[left].get(from), y[right].get(to), (x1 + x2) / 2];
-    const node = svg("g", { class: reason ? "edge mismatch" : "edge" },
+    edges.push(svg("g", { class: reason ? "edge mismatch" : "edge", "data-ends": `${idOf(from)} ${idOf(to)}` },
       svg("path", { d: `M${x1} ${y1}C${middle} ${y1} ${middle} ${y2} ${x2} ${y2}` }),
       svg("polygon", { points: `${x2 - 1},${y2 - 4} ${x2 + 6},${y2} ${x2 - 1},${y2 + 4}` }),
       reason ? svg("title", {}, reason) : null,
-    );
-    edges.push({ node, ends: [from, to] });
+    ));
   }
 
   function box(column, item, attributes, size, title, ...labels) {
-    const highlight = (on) => {
-      for (const { node, ends } of edges) node.classList.toggle("faded", on && !ends.includes(item));
-    };
-    return svg("a", { ...attributes, onpointerenter: () => highlight(true), onpointerleave: () => highlight(false) },
+    function highlight({ type, currentTarget }) {
+      for (const node of currentTarget.parentNode.querySelectorAll(".edge")) {
+        node.classList.toggle("faded", type === "pointermove" && !node.matches(`[data-ends~="${idOf(item)}"]`));
+      }
+    }
+    return svg("a", { ...attributes, onpointermove: highlight, onpointerleave: highlight },
       svg("title", {}, title),
       svg("svg", { x: columns[column][0], y: y[column].get(item) - size / 2, width: columns[column][1], height: size },
         svg("rect", { x: 0.5, y: 0.5, width: columns[column][1] - 1, height: size - 1, rx: column === "topics" ? 8 : 15 }),
@@ -66,7 +69,7 @@ function graph(topics) {
   }
   return h("div", { class: "scroll graph" }, svg("svg", { viewBox: `0 0 ${columns.readers[0] + participantWidth} ${height + TOP}`, "aria-label": "Writers, topics and readers" },
     Object.entries(columns).map(([name, [x, width]]) => svg("text", { x: x + width / 2, y: 14, class: "column" }, name)),
-    edges.map(({ node }) => node),
+    edges,
     writers.map(participant("writers")),
     topics.map(topicBox),
     readers.map(participant("readers")),
@@ -74,7 +77,6 @@ function graph(topics) {
 }
 
 export const topology = () => ({
-  live: true,
   subject: "Discovery is",
   parts: [
     summary("live", (all) => tiles([

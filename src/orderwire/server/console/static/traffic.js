@@ -1,6 +1,9 @@
 // Rates, latency, drops and clock offsets.
-import { badge, bytes, card, count, empty, get, h, link, millis, rate, scope, table } from "./elements.js";
-import { colour, drawLines, loadPlotly, noPlotly } from "./plot.js";
+import { badge, bytes, card, count, empty, h, link, millis, rate, scope } from "./elements.js";
+import { live, loadScript } from "./live.js";
+import { table } from "./paged.js";
+import { kept } from "./patch.js";
+import { colour, drawLines } from "./plot.js";
 
 const CHARTS = [
   ["Samples per second", { written: "written", delivered: "delivered" }],
@@ -35,14 +38,14 @@ function draw(plot, series, history) {
 function charts() {
   const plots = CHARTS.map(() => h("div", { class: "plot" }));
   let history = [];
-  const redraw = () => plots.forEach((plot, index) => window.Plotly && plot.clientWidth && history.length && draw(plot, CHARTS[index][1], history));
-  const node = h("div", { class: "charts" }, CHARTS.map(([heading], index) => card(heading, null, plots[index])));
+  const redraw = () => plots.forEach((plot, index) => plot.clientWidth && history.length && draw(plot, CHARTS[index][1], history));
+  const node = kept(h("div", { class: "charts" }, CHARTS.map(([heading], index) => card(heading, null, plots[index]))));
   new ResizeObserver(redraw).observe(node);
-  async function refresh() {
-    ({ history } = await get("live"));
-    loadPlotly().then(redraw, () => plots.forEach((plot) => plot.replaceChildren(noPlotly())));
-  }
-  return { node, refresh };
+  return live(async ({ get }) => {
+    [{ history }] = await Promise.all([get("live"), loadScript("plotly.js")]);
+    redraw();
+    return node;
+  });
 }
 
 const dropped = (total, row) =>
@@ -85,5 +88,5 @@ export function traffic({ participant, topic }) {
     ],
   });
   const parts = (participant ?? topic) == null ? [charts(), participants, endpoints] : [endpoints, participants];
-  return { live: true, subject: "Discovery is", parts };
+  return { subject: "Discovery is", parts };
 }
