@@ -19,7 +19,8 @@ from orderwire_lab.chaos.cluster_process import ClusterProcess
 
 pytestmark = pytest.mark.needs("maven")
 
-
+FIRST_MS = int(time.time()) * 1_000
+"""The time of the first record. Retention would delete an old one while the script runs."""
 CLASSES = {
     "topics": "org.apache.kafka.tools.TopicCommand",
     "configs": "org.apache.kafka.tools.ConfigCommand",
@@ -47,7 +48,7 @@ produce | .*
 consume --topic t --partition 0 --offset earliest --max-messages 3 | ~(?s)0{100}\n1{100}\n2{100}
 offsets --topic t | t:0:3
 offsets --topic t --time max-timestamp | t:0:2
-offsets --topic t --time 1700000000001 | t:0:1
+offsets --topic t --time SECOND_MS | t:0:1
 delete-records --offset-json-file FOLDER/offsets.json | low_watermark: 2
 offsets --topic t --time earliest | t:0:2
 offsets --topic t --time earliest-local | t:0:2
@@ -112,7 +113,7 @@ def run_tool():
 def produce(address):
     producer = Producer({"bootstrap.servers": address})
     for number in range(3):
-        producer.produce("t", b"%d" % number * 100, partition=0, timestamp=1700000000000 + number)
+        producer.produce("t", b"%d" % number * 100, partition=0, timestamp=FIRST_MS + number)
     assert producer.flush(DEADLINE_S) == 0
     return 0, ""
 
@@ -132,7 +133,8 @@ def transcript(run_tool, address, folder):
     results = []
     for line in SCRIPT.strip().splitlines():
         command, pattern = line.split(" | ")
-        words = command.replace("FOLDER", str(folder)).split()
+        filled = command.replace("FOLDER", str(folder)).replace("SECOND_MS", str(FIRST_MS + 1))
+        words = filled.split()
         deadline = time.monotonic() + DEADLINE_S
         while True:
             status, output = produce(address) if words == ["produce"] else run_tool(address, *words)
