@@ -8,7 +8,6 @@ import subprocess
 import sys
 import tarfile
 import time
-from collections import Counter
 from contextlib import ExitStack, nullcontext
 from datetime import UTC, datetime, timedelta
 from threading import Event
@@ -23,7 +22,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness import device_payloads, gap_commands, reference_plant
 from lake_harness.inline_spark import inline_spark
 from loopback import free_members
-from plant_harness.checker import served_readings
+from plant_harness.checker import Batch, row_faults, stored_rows
 from plant_harness.site import GUIDE, Site, local_blocks, wait
 from polling import DEADLINE_S, NEVER_S
 from process_harness.systemd_unit import Unit
@@ -225,24 +224,26 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
     kept = {topic for topic, _ in messages if not topic.startswith("zigbee2mqtt/bridge/")}
     kept.add("plant/boiler")
     reference = list(reference_plant.messages(start=began))
-    published = Counter((each.topic, row) for each in reference for row in each.rows)
     with ExitStack() as stack:
         site = Site(stack, tmp_path, has_bridge_unit=True)
         bridge, up, ports, lake = site.bridge, site.up, site.addresses, site.lake
         prometheus = start_prometheus(stack, site)
         wait(bridge, lambda: "connected to" in bridge.journal.read_text())
+        start = datetime.now(UTC)
         site.publish([(*each, 1, False) for each in messages])
         site.publish(reference[: len(reference) // 3])
         wait(up, lambda: "web console" in up.journal.read_text())
         log_an_old_record(ports["9092"])
         wait(up, lambda: get(ports["9100"], "/readyz")[0] == 200)
         site.publish(reference[len(reference) // 3 :])
+        published = Batch(reference, start, datetime.now(UTC))
         site.mosquitto.publish("plant/boiler", lines=['{"celsius": 95}'])
         wait(up, lambda: has_topics(lake, kept | {each.topic for each in reference}))
         wait(up, lambda: has_added(ports["9100"], Lake(lake).rows("plant") + 1))  # one has expired
-        rows = served_readings(site)
-        assert Counter(each for each in rows if each[0] not in kept) == published
-        first = min(row.time for topic, row in rows if topic in kept and topic.startswith("v3/"))
+        rows = stored_rows(site)
+        faults = row_faults([published], [each for each in rows if each.topic not in kept], [])
+        assert faults == ([], [])
+        first = min(row.time for topic, row, _ in rows if topic in kept and topic.startswith("v3/"))
         assert first.replace(microsecond=0) == began
         gap_commands.run("lake", "gaps", f"--lake={lake}", status=0)
 

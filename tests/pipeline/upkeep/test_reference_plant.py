@@ -1,207 +1,259 @@
-"""The reference plant keeps its rows and its dashboard through the disruptions of ordinary days."""
+"""The reference plant equals its devices' logs through the disruptions of ordinary days."""
 
 import json
 import os
-import subprocess
-import sys
-import time
 from contextlib import ExitStack
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
+from importlib.resources import files
 from zoneinfo import ZoneInfo
 
 import pymysql
 import pytest
 from broker_harness.monitoring import Scrape
-from lake_harness.reference_plant import SETTINGS, Message, Row, in_rounds
-from lake_harness.sql_service import fetch
-from mysql_harness.server import copy_table, running_mysql
-from plant_harness.checker import Batch, are_equal, reported_gaps, row_faults, served_readings
-from plant_harness.dashboard import METER, PANELS, Dashboard, Refresh, charted_series, mixed_panels
-from plant_harness.site import Site, until, wait
-from polling import DEADLINE_S
-from process_harness.set_ups import configure
+from lake_harness.reference_plant import SETTINGS, Message, Row
+from plant_harness.checker import DELAY_MAX, Batch, Gap, Stored, are_equal, row_faults
+from plant_harness.dashboard import METER, PANELS, Refresh
+from plant_harness.day import Day, bare
+from plant_harness.site import until, wait
+from process_harness.set_ups import configure, orderwire
 
-from orderwire.pipeline import Lake
 from orderwire_lab.chaos.processes import suspended
 
-ROUNDS, PERIOD_S = 7, 200
 HOME, HOUR, MINUTE = ZoneInfo(SETTINGS["time_zone"]), timedelta(hours=1), timedelta(minutes=1)
-CELLAR, GARAGE = "tele/cellar/SENSOR", "tele/garage/SENSOR"
+with (files("tzdata") / "zoneinfo/America/Winnipeg").open("rb") as rules:
+    WINNIPEG = ZoneInfo.from_file(rules, "America/Winnipeg")
+    """Its rules changed in 2026."""
+CELLAR, BRANCH = "tele/cellar/SENSOR", "tele/branch/SENSOR"
+PARTS, RELAY, HEATER, OVEN = "line/parts", "stat/relay/POWER", "stat/heater/POWER", "plant/oven"
 
 
-def reading(topic, value, at, clock=HOME, read_in=HOME):
+def reading(topic, value, at, clock=HOME):
     """Return the message of a meter that states its local time, and the row that it should get."""
     local = at.astimezone(clock).replace(tzinfo=None, fold=0)
     payload = json.dumps({"Time": local.isoformat(), "ENERGY": {"Total": value}}).encode()
-    row = Row(METER[1], value, None, local.replace(tzinfo=read_in).astimezone(UTC))
-    return Message(topic, payload, 1, False, [row])
+    return Message(topic, payload, 1, False, [Row(METER[1], value, None, at)])
 
 
-class Day:
-    """Publishes the plant's rounds one by one, and checks the outcome."""
-
-    def __init__(self, stack, folder, has_bridge_unit):
-        self.site = Site(stack, folder, has_bridge_unit=has_bridge_unit)
-        self.began = datetime.now(UTC).replace(microsecond=0)
-        self.batches = []
-        self._rounds = in_rounds(rounds=ROUNDS, period_s=PERIOD_S)
-        end_s = int(time.time()) + 3_600
-        self.panels = mixed_panels(charted_series(self._rounds), end_s)
-        self.dashboard = Dashboard(stack, self.site.connect)
-        self._mysql = stack.enter_context(stack.enter_context(running_mysql()).connect())
-
-    def publish(self, *more):
-        messages, start = [*self._rounds.pop(0), *more], datetime.now(UTC)
-        self.site.publish(messages)
-        self.batches.append(Batch(messages, start, datetime.now(UTC)))
-
-    def check(self, has_gaps=False):
-        """Wait for the service and the last batch. Return the panels' rows by their titles."""
-        site = self.site
-        site.wait_until_ready()
-        marker = Message("plant/batches", b"%d" % len(self.batches), 1, False, [])
-        marker.rows.append(Row("value", len(self.batches)))
-        site.publish([marker])
-        self.batches[-1].messages.append(marker)
-        wait(site.up, lambda: self._last_marker() == len(self.batches))
-        if has_gaps:
-            wait(
-                site.up, lambda: {bool(end) for _, end in reported_gaps(site.lake, "**")} == {True}
-            )
-        assert bool(reported_gaps(site.lake)) == has_gaps
-        reported = reported_gaps(site.lake, "**")
-        missing, unpublished = row_faults(self.batches, served_readings(site), reported)
-        assert (missing[:5], unpublished[:5]) == ([], []), reported
-
-        copy_table(self._mysql, "plant", site.lake / "plant")
-        answers = dict(zip(self.panels, self.dashboard.refresh(self.panels.values()), strict=True))
-        for title, statement in self.panels.items():
-            expected = fetch(self._mysql, statement)
-            assert expected, title
-            assert are_equal(answers[title], expected), (title, answers[title], expected)
-        assert [each for each in self.dashboard.refreshes if each.is_fault] == []
-        return answers
-
-    def _last_marker(self):
-        if "plant" not in Lake(self.site.lake).tables():
-            return None
-        with self.site.connect() as client:
-            [(last,)] = fetch(client, "SELECT max(number) FROM plant WHERE topic = 'plant/batches'")
-        return last
-
-    def wait_for_a_failed_refresh(self):
-        before = len(self.dashboard.refreshes)
-        until(lambda: any(each.errors for each in self.dashboard.refreshes[before:]))
-
-    def erase(self, wrong, *options):
-        """Erase the readings of these messages of a meter, which `options` select."""
-        selected = "--readings", wrong[0].topic, METER[1], *options
-        command = sys.executable, "-m", "orderwire", "lake", "erase", f"--lake={self.site.lake}"
-        subprocess.run([*command, *selected], check=True, timeout=DEADLINE_S)
-        for batch in self.batches:
-            batch.messages[:] = [each for each in batch.messages if each not in wrong]
+def last_value(day, topic):
+    [(number, text)] = day.ask(f"SELECT number, text FROM plant_last WHERE topic = '{topic}'")
+    return text or number
 
 
-def last_value(answers, topic):
-    return next(row[3] for row in answers["last values"] if row[0] == topic)
-
-
-def meters_and_clocks_go_wrong(day):
-    """A meter reports 0 for a while, a clock is eight hours ahead, and another is set to UTC."""
-    totals = enumerate([15_503, 0, 0, 15_508], -5)
+def a_meter_resets_dips_and_spikes(day):
+    """Another one's clock is eight hours ahead."""
+    totals = enumerate([15_503, 0, 0, 15_508, 900_000, 15_510, 1, 4], -9)
     meter = [reading(METER[0], total, day.began + minutes * MINUTE) for minutes, total in totals]
     ahead = reading(CELLAR, 1, day.began + 8 * HOUR)
-    day.publish(
-        *meter, ahead, reading(CELLAR, 2, day.began), reading(GARAGE, 1, day.began, clock=UTC)
-    )
-    answers = day.check()
-    assert sum(energy for _, energy, _ in answers["energy"]) == 8
-    assert last_value(answers, CELLAR) == 2
+    day.publish(*day.next_round(), *meter, ahead, reading(CELLAR, 2, day.began))
+    assert day.check_rows() == []
+    increases = f"SELECT sum(increase) FROM plant_increases WHERE topic = '{METER[0]}'"
+    assert (day.ask(increases), last_value(day, CELLAR)) == ([(14,)], 2)
     return meter[1:3], ahead
 
 
+def a_gateway_forwards_old_readings(day):
+    times = [day.began.astimezone(timezone(2 * HOUR)) - hours * HOUR for hours in range(48)]
+    payloads = [json.dumps({"timestamp": at.isoformat(), "level": at.hour}) for at in times]
+    rows = [Row("level", at.hour, None, at) for at in times]
+    sent = zip(payloads, rows, strict=True)
+    day.publish(*(Message("yard/tank", text.encode(), 1, False, [row]) for text, row in sent))
+    assert day.check_rows() == []
+    assert last_value(day, "yard/tank") == times[0].hour
+
+
+def the_link_loses_acknowledgements_and_breaks(day, is_bridge_killed):
+    """Each part sends the same message."""
+    site, before = day.site, day.count(PARTS)
+    day.publish(*[bare(PARTS, 1)] * 5)
+    site.link.loses_acknowledgements = True
+    day.publish(*[bare(PARTS, 1)] * 15)
+    wait(site.up, lambda: day.count(PARTS) == before + 20)
+    site.link.cut()
+    wait(site.up, lambda: not site.is_ready("bridge"))
+    if is_bridge_killed:
+        site.kill_bridge()
+    day.publish(*[bare(PARTS, 1)] * 5)
+    site.link.heal()
+    gaps = day.check_rows()
+    assert day.count(PARTS) == before + 25
+    assert "duplicate" not in {each.state for each in gaps}
+
+
+def a_burst_meets_a_stalled_link(day):
+    """The padding fills the sockets' buffers, so that a stock Mosquitto's queue overflows."""
+    burst = [bare(f"line/press{at % 10}", at, qos=0) for at in range(3_000)]
+    day.site.link.stall()
+    day.publish(*(each._replace(payload=each.payload + b" " * 8_000) for each in burst))
+    day.site.link.heal()
+    wait(day.site.up, lambda: day.count("line/press0"))  # the queue has room again
+    day.check_rows()
+    [(stored,)] = day.ask("SELECT count(*) FROM plant WHERE topic LIKE 'line/press%'")
+    assert (stored < len(burst)) == day.is_stock
+
+
 def the_server_restarts_with_corrections(day, zeros, ahead):
+    """The bridge stops too. Meanwhile two switches change, and a meter in another zone appears."""
     site = day.site
+    day.publish(bare(RELAY, "ON", retain=True, qos=0), bare(HEATER, "ON"), bare(OVEN, 201, qos=0))
+    day.catch_up()
+    assert site.bridge is None or site.bridge.stop() == 0
     assert site.up.stop() == 0
     day.wait_for_a_failed_refresh()
-    day.publish(reading(GARAGE, 2, day.began, clock=UTC, read_in=UTC))
-    start, end = (at.isoformat() for at in (day.began - 4 * MINUTE, day.began - 2 * MINUTE))
+    day.publish(bare(RELAY, "OFF", retain=True, qos=0), bare(OVEN, 202, qos=0))
+    switched = [bare(HEATER, state) for state in ("OFF", "ON", "OFF")]
+    day.publish(*day.next_round(), *switched, reading(BRANCH, 1, day.began, WINNIPEG))
+    start, end = (at.isoformat() for at in (day.began - 8 * MINUTE, day.began - 6 * MINUTE))
     day.erase(zeros, f"--start={start}", f"--end={end}")
     day.erase([ahead], "--future")
-    configure(site.folder / "ingest.toml", {"time-zone": [HOME.key, "tele/garage/#=UTC"]})
+    zones = [HOME.key, f"tele/branch/#={WINNIPEG.key}"]
+    configure(site.folder / "ingest.toml", {"time-zone": zones})
+    until(lambda: datetime.now(UTC) > day.batches[-1].end + DELAY_MAX)
     site.start_up()
-    answers = day.check()
-    assert [number for _, number in answers["meter"]] == [15_500, 15_503, 15_508]
-    assert (last_value(answers, CELLAR), last_value(answers, GARAGE)) == (2, 2)
+    if site.bridge:
+        site.start_bridge()
+    day.catch_up()
+    day.publish(reading(BRANCH, 2, day.began + MINUTE, WINNIPEG))
+    assert "late" in {each.state for each in day.check_rows()}
+    assert (last_value(day, RELAY), last_value(day, BRANCH)) == ("OFF", 2)
+    meter = [number for _, number in day.check_panels()["meter"]]
+    assert meter == [15_500, 15_503, 15_508, 900_000, 15_510, 1, 4]
 
 
-def the_temporary_folders_are_cleaned(day):
+def another_collectors_history_is_imported(day):
+    """That collector ran before this one and beside it, and stamped each message on arrival."""
+    day.publish(bare(OVEN, 203, qos=0))
+    day.catch_up()
+    day.batches.insert(0, Batch([bare(OVEN, 199)], day.began - HOUR, day.began - HOUR))
+    lines = [
+        f"{batch.end.isoformat()},{message.payload.decode()}\n"
+        for batch in day.batches
+        for message in batch.messages
+        if message.topic == OVEN
+    ]
+    file = day.site.folder / "oven.csv"
+    file.write_text("".join(["time,value\n", *lines]))
+    orderwire("ingest", "--file", file, "--table=plant", "--topic", OVEN, "--lake", day.site.lake)
+    day.check_rows()
+    numbers = day.ask(f"SELECT number FROM plant WHERE topic = '{OVEN}' ORDER BY 1")
+    assert numbers == [(number,) for number in range(199, 204)]
+
+
+def the_log_expires_and_the_temporary_folders_are_cleaned(day):
+    day.catch_up()
+    brokers, before = day.site.addresses["9092"], day.batches[-2].start.isoformat()
+    orderwire("topic", "delete-records", "plant", "--before", before, "--brokers", brokers)
     day.site.clean_temporary_folders()
-    day.publish()
-    day.check()
+    day.publish(*day.next_round())
+    day.check_rows()
     assert set(Scrape(day.site.addresses["9100"]).values("service_starts_total")) == {1}
 
 
 def the_sql_service_is_killed(day):
     day.site.children()["sql"].kill()
-    day.publish()
+    day.publish(*day.next_round())
     wait(day.site.up, lambda: day.site.up.journal.read_text().count("INFO sql ") == 2)
-    day.check()
+    day.check_rows()
 
 
 def mosquitto_loses_its_sessions(day):
     """The devices are back before the bridge."""
-    site, stored = day.site, Lake(day.site.lake).rows("plant")
+    site, [(stored,)] = day.site, day.ask("SELECT count(*) FROM plant")
     site.mosquitto.kill()
     (site.folder / "mosquitto.db").unlink(missing_ok=True)
     wait(site.up, lambda: not site.is_ready("bridge"))
     assert site.is_ready("up") == bool(site.bridge)
     with suspended(site.bridge_pid()):
         site.mosquitto.start()
-        day.publish()
-    site.wait_until_ready()
-    day.publish()
-    day.check(has_gaps=True)
-    published = sum(len(each.rows) for batch in day.batches[-2:] for each in batch.messages)
-    assert Lake(site.lake).rows("plant") < stored + published
-    assert all(end <= day.batches[-1].end for _, end in reported_gaps(site.lake, "**"))
-    wait(site.up, lambda: all(end for _, end in reported_gaps(site.lake)))  # also Sparkplug's
+        day.publish(*day.next_round())
+    published = sum(len(each.rows) for each in day.batches[-1].messages)
+    day.check_rows()
+    assert day.ask("SELECT count(*) FROM plant")[0][0] < stored + published
 
 
 @pytest.mark.needs("mosquitto", "mysqld", "root")
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root for a mount namespace")
-@pytest.mark.parametrize("has_bridge_unit", [False, True])
-def test_the_dashboard_agrees_with_mysql_after_each_disruption(tmp_path, has_bridge_unit):
+@pytest.mark.parametrize("mosquitto", ["stock", "guide"])
+def test_the_table_equals_the_devices_logs_after_each_disruption(tmp_path, mosquitto):
     with ExitStack() as stack:
-        day = Day(stack, tmp_path, has_bridge_unit)
+        day = Day(stack, tmp_path, is_stock=mosquitto == "stock")
         assert len(day.panels) == PANELS
         day.site.wait_for_bridge()
-        day.publish(reading(METER[0], 15_500, day.began - 10 * MINUTE))
-        day.check()
+        first = reading(METER[0], 15_500, day.began - 10 * MINUTE), bare(OVEN, 200, qos=0)
+        day.publish(*day.next_round(), *first)
+        assert day.check_rows() == []
         with day.dashboard.opened(list(day.panels.values()), lambda: day.site.is_ready("up")):
-            zeros, ahead = meters_and_clocks_go_wrong(day)
+            zeros, ahead = a_meter_resets_dips_and_spikes(day)
+            a_gateway_forwards_old_readings(day)
+            a_burst_meets_a_stalled_link(day)
+            the_link_loses_acknowledgements_and_breaks(day, is_bridge_killed=False)
+            the_link_loses_acknowledgements_and_breaks(day, is_bridge_killed=True)
             the_server_restarts_with_corrections(day, zeros, ahead)
-            the_temporary_folders_are_cleaned(day)
+            another_collectors_history_is_imported(day)
+            the_log_expires_and_the_temporary_folders_are_cleaned(day)
             the_sql_service_is_killed(day)
             mosquitto_loses_its_sessions(day)
-        assert len({topic for topic, _ in served_readings(day.site)}) >= 2_000
+            recovered = datetime.now(UTC)
+            day.publish(*day.next_round())
+            assert all(each.end <= recovered for each in day.check_rows())
+        day.check_panels()
+        assert day.ask("SELECT count(DISTINCT topic) >= 2000 FROM plant") == [(1,)]
         assert any(each.was_ready for each in day.dashboard.refreshes)
 
 
-def test_the_checker_rejects_lost_repeated_and_changed_rows():
-    now = datetime.now(UTC)
-    batch = Batch([Message("a", b"1", 1, True, [Row("value", 1)])], now, now + MINUTE)
-    right, replayed = ("a", Row("value", 1)), ("a", Row("value", 1, quality="replayed"))
-    covering = [(now, now + HOUR)]
-    assert row_faults([batch], [right], []) == ([], [])
-    assert (
-        row_faults([batch], [], covering) == row_faults([batch], [replayed], covering) == ([], [])
-    )
-    for gaps in [], [(now, None)], [(now - HOUR, now)]:
-        assert row_faults([batch], [], gaps) == ([right], [])
-    assert row_faults([batch], [right, replayed], covering) == ([], [right])
-    assert row_faults([batch], [replayed], []) == ([right], [replayed])
+NOW = datetime(2027, 1, 1, tzinfo=UTC)
+SENT = Batch([bare("a", 1)], NOW, NOW + MINUTE)
+
+
+def stored(at=NOW, quality=None, topic="a"):
+    return Stored(topic, Row("value", 1, None, at, quality), at or NOW)
+
+
+def covering(state):
+    return [Gap(state, NOW, NOW + HOUR)]
+
+
+@pytest.mark.parametrize(
+    ("rows", "gaps"),
+    [
+        ([stored()], []),
+        ([], covering("unknown")),
+        ([stored(None, "replayed")], covering("unknown")),
+        ([stored(NOW + HOUR, "queued")], covering("late")),
+        ([stored(), stored(quality="maybe_repeated")], covering("duplicate")),
+        ([stored(quality="maybe_repeated")], covering("duplicate")),
+    ],
+)
+def test_the_checker_accepts_what_is_marked_and_listed(rows, gaps):
+    assert row_faults([SENT], rows, gaps) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("rows", "gaps", "missing", "wrong"),
+    [
+        ([], [], 1, 0),
+        ([], [Gap("unknown", NOW, None)], 1, 0),
+        ([], [Gap("unknown", NOW - HOUR, NOW)], 1, 0),
+        ([], covering("late"), 1, 0),
+        ([stored(), stored()], covering("duplicate"), 0, 1),
+        ([stored(), stored(quality="maybe_repeated")], covering("unknown"), 0, 1),
+        ([stored(), stored(None, "replayed")], covering("unknown"), 0, 1),
+        ([stored(None, "replayed")], [], 1, 1),
+        ([stored(NOW + HOUR)], covering("late"), 1, 1),
+        ([stored(NOW + HOUR, "queued")], covering("unknown"), 0, 1),
+        ([stored(NOW - MINUTE)], [], 1, 1),
+        ([stored(topic="b")], [], 1, 1),
+    ],
+)
+def test_the_checker_rejects_lost_repeated_late_and_misplaced_rows(rows, gaps, missing, wrong):
+    assert tuple(map(len, row_faults([SENT], rows, gaps))) == (missing, wrong)
+
+
+def test_the_checker_rejects_the_arrival_for_a_reading_that_has_its_own_time():
+    sent = SENT._replace(messages=[bare("a", 1)._replace(rows=[Row("value", 1, None, NOW - HOUR)])])
+    assert row_faults([sent], [stored(NOW - HOUR)], []) == ([], [])
+    for row in stored(), stored(quality="queued"):
+        assert row_faults([sent], [row], covering("late")).wrong == [row]
 
 
 def test_the_checker_rejects_other_answers_and_false_readiness():

@@ -1,5 +1,6 @@
-"""Mosquitto and the set-up of `orderwire init plant`, with the guide's changes. Needs root."""
+"""Mosquitto and the set-up of `orderwire init plant`. Needs root."""
 
+import asyncio
 import re
 import shutil
 
@@ -14,8 +15,10 @@ from process_harness.set_ups import configure, init_plant, use_state_directories
 from process_harness.systemd_unit import Unit, relocated
 from snippets import ROOT, snippets
 
+from orderwire_lab.chaos.wires import Wires
+
 GUIDE = (ROOT / "docs/guides/plant.md").read_text()
-_LAST_MESSAGE = "zigbee2mqtt/bridge/state", "online", 1, False
+_LAST_MESSAGE = "$unrecorded", "", 1, False
 """Its acknowledgement shows that the MQTT server has the QoS 0 messages before it."""
 until = Poller(interval_s=0.1).blocking
 
@@ -39,19 +42,47 @@ def connect(address):
     return pymysql.connect(host=host, port=int(port), ssl_disabled=True, autocommit=None, **options)
 
 
+class Link:
+    """The network between the bridge and the MQTT server."""
+
+    def __init__(self, stack, server):
+        self.loses_acknowledgements = False
+        self._wires = Wires()
+        stack.callback(self._wires.close)
+        self.url = "mqtt://" + self._wires.forward("link", server, observer=self._observe)
+
+    async def _observe(self, _, is_from_bridge):
+        if is_from_bridge and self.loses_acknowledgements:
+            await asyncio.Future()
+
+    def stall(self):
+        self._wires.stall("link")
+
+    def cut(self):
+        self._wires.cut("link")
+
+    def heal(self):
+        self.loses_acknowledgements = False
+        self._wires.heal()
+
+
 class Site:
     """`addresses` replaces each usual port. `hurried` shortens the ingest's trigger.
 
-    `up` runs the bridge, unless it `has_bridge_unit`, as with --systemd.
+    `up` runs the bridge, unless it `has_bridge_unit`, as with --systemd. Mosquitto and the files
+    have the guide's changes, unless the site `is_stock`. With `has_link`, tests can disrupt `link`.
     """
 
-    def __init__(self, stack, folder, hurried=True, has_bridge_unit=False):
+    def __init__(
+        self, stack, folder, hurried=True, has_bridge_unit=False, is_stock=False, has_link=False
+    ):
         self._stack, self.folder = stack, folder
         [queue] = [each.code for each in snippets(GUIDE) if each.file.startswith("/etc/mosquitto")]
-        settings = "allow_anonymous true", f"persistence_location {folder}/", queue
-        self.mosquitto = Mosquitto(stack, folder, *settings)
+        settings = () if is_stock else (f"persistence_location {folder}/", queue)
+        self.mosquitto = Mosquitto(stack, folder, "allow_anonymous true", *settings, queued=1_000)
+        self.link = Link(stack, self.mosquitto.address) if has_link else None
         self.addresses = ports = free_members("3307", "8092", "9092", "9100", "9101")
-        init_plant(folder, self.mosquitto.url)
+        init_plant(folder, (self.link or self.mosquitto).url, follows_guide=not is_stock)
         use_state_directories(folder)
         keys = {"sql": "3307", "web": "8092", "listen": "9092", "http": "9100"}
         configure(folder / "up.toml", {key: ports[port] for key, port in keys.items()})
@@ -61,13 +92,26 @@ class Site:
         self.bridge = None
         if has_bridge_unit:
             configure(folder / "up.toml", {"bridge": None})
-            self.bridge = Unit(stack, folder, "bridge")
+            self.start_bridge()
         self.start_up()
         self.lake = self.up.state / "lake"
         stack.callback(lambda: print(*(log.read_text() for log in self.up.state.glob("*/*.log"))))
 
     def start_up(self):
         self.up = Unit(self._stack, self.folder, "up")
+
+    def start_bridge(self):
+        self.bridge = Unit(self._stack, self.folder, "bridge")
+
+    def kill_bridge(self):
+        """Its supervisor starts it again."""
+        bridge = psutil.Process(self.bridge_pid())
+        bridge.kill()
+        if self.bridge:
+            self.bridge.process.wait(DEADLINE_S)
+            self.start_bridge()
+        else:
+            until(lambda: not bridge.is_running())
 
     def is_ready(self, service):
         return get(self.addresses[{"up": "9100", "bridge": "9101"}[service]], "/readyz")[0] == 200

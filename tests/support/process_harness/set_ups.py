@@ -57,10 +57,13 @@ def use_state_directories(folder):
             configure(folder / name, changes[name])
 
 
-def init_plant(folder, url):
+def init_plant(folder, url, follows_guide=True):
+    """Set up a plant in Berlin."""
     orderwire("init", "plant", folder, "--url", url)
-    follow_guide(PLANT_GUIDE, folder / "bridge.toml")
-    follow_guide(PLANT_GUIDE, folder / "ingest.toml")
+    configure(folder / "ingest.toml", {"time-zone": ["Europe/Berlin"]})
+    if follows_guide:
+        follow_guide(PLANT_GUIDE, folder / "bridge.toml")
+        follow_guide(PLANT_GUIDE, folder / "ingest.toml")
 
 
 def init_server(folder, host="127.0.0.1"):
