@@ -18,7 +18,7 @@ EXTRAS: Mapping[str, str] = {
         "metrics": "prometheus_client",
         "mqtt": "paho",
         "persistent": "confluent_kafka",
-        "pipeline": "deltalake duckdb fastavro fsspec obstore pandas rich scipy",
+        "pipeline": "deltalake duckdb fastavro fsspec obstore pandas rich scipy tzdata",
         "registry": "authlib cachetools certifi grpc_tools",
         "schemas": "google rosbags ruamel",
         "spark": "matplotlib mysql_mimic py4j pyspark sqlglot",

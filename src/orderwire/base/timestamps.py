@@ -6,12 +6,13 @@ plausible, and what to do with a local time that occurs twice. The parsers raise
 """
 
 import re
-from datetime import UTC, date, datetime, timedelta, tzinfo
+from datetime import UTC, date, datetime, timedelta
 from datetime import time as time_of_day
 from decimal import Decimal
 from functools import lru_cache
 from typing import NamedTuple
-from zoneinfo import ZoneInfo
+
+from orderwire.base.zones import OFFSET, zone_named
 
 EPOCH_MICROSECONDS: dict[str, int | Decimal] = {
     "d": 86_400_000_000,
@@ -38,12 +39,11 @@ _MONTHS = (
     *("october", "november", "december"),
 )
 _FLAGS = re.ASCII | re.IGNORECASE
-_OFFSET = r"[+-]\d\d(?::?[0-5]\d(?::?[0-5]\d)?)?"
 _ZONE = r"(?:\[!?(?P<zone>[\w/+:-]{1,64})\])?"
 _ISO = re.compile(
     r"(?P<day>\d{4}-(?:\d\d-\d\d|W\d\d-\d)|\d{4}(?:\d{4}|W\d{3}))"
     r"(?:[T ](?P<time>\d\d(?::?\d\d(?::?\d\d(?:[.,](?P<fraction>\d+))?)?)?))?"
-    rf" ?(?P<offset>Z|{_OFFSET})?{_ZONE}",
+    rf" ?(?P<offset>Z|{OFFSET})?{_ZONE}",
     _FLAGS,
 )
 """ISO 8601, and a zone in brackets as Java appends it. Python alone would read an offset after a
@@ -59,7 +59,7 @@ _WRITTEN = re.compile(
     rf"{_DATE}(?:(?:,? | - |_|T(?!\d\d\.\d\d(?!\.)))(?P<hour>\d\d?)[:.](?P<minute>\d\d)"
     r"(?:[:.](?P<seconds>\d\d(?:[.,](?P<fraction>\d+))?))? ?(?:(?P<half>[ap])\.?m\.?)?)?"
     # mosquitto_sub writes a local time with both a Z and its offset.
-    rf" ?(?P<utc>Z|UTC|GMT)?(?P<offset>{_OFFSET})?(?(offset)(?: [a-z]{{3,5}})?){_ZONE}",
+    rf" ?(?P<utc>Z|UTC|GMT)?(?P<offset>{OFFSET})?(?(offset)(?: [a-z]{{3,5}})?){_ZONE}",
     _FLAGS,
 )
 _LEAP_SECOND = re.compile(r"(T\d\d:?\d\d:?)60([.,]\d+)?")
@@ -147,17 +147,6 @@ def offsets_us(local_us: int, zone: str) -> tuple[int, int]:
     clock, rules = _EPOCH + local_us * _MICROSECOND, zone_named(zone)
     before, after = (rules.utcoffset(clock.replace(fold=fold)) or timedelta() for fold in (0, 1))
     return before // _MICROSECOND, after // _MICROSECOND
-
-
-@lru_cache(256)
-def zone_named(name: str) -> tzinfo:
-    """Return a zone of the IANA database, or a fixed offset such as `+01:00`."""
-    if re.fullmatch(f"Z|{_OFFSET}", name):
-        return time_of_day.fromisoformat(f"00:00{name}").tzinfo or UTC
-    try:
-        return ZoneInfo(name)
-    except (LookupError, OSError):
-        raise ValueError(name) from None
 
 
 def _moment(parts: tuple[str, ...], default_zone: str) -> ParsedTime:

@@ -7,7 +7,8 @@ from typing import Any
 import click
 
 from orderwire.base import NS_PER_MS, NS_PER_S, NS_PER_US
-from orderwire.base.timestamps import parse_iso, zone_named
+from orderwire.base.timestamps import parse_iso
+from orderwire.base.zones import zone_named
 from orderwire.cli.options.declaring import Decorator
 
 TIME_HELP = "TIME is ISO 8601, in UTC unless it has an offset, or milliseconds since 1970."

@@ -32,6 +32,7 @@ from orderwire.pipeline.decoding.kinds import (
     struct_of,
     widen,
 )
+from orderwire.pipeline.decoding.local_times import to_utc
 from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark
 from orderwire.pipeline.decoding.numbers import joined_lines, rounded_records
 from orderwire.pipeline.decoding.text_values import parse_text
@@ -54,8 +55,6 @@ _ELEMENT = r"[\[,]\s*(\{|null)"
 """Finds each object or null in an array."""
 _UNTYPED = kinds.UNKNOWN, kinds.ONLY_STRAYS
 _PLAIN_NAME = re.compile(r"\w+", re.ASCII)
-_ZONE_RULES_END = "2038"
-"""From this year on, Arrow may not apply daylight saving time."""
 _PARSED_AS = {
     **{name: SCALARS[name] for name in ("boolean", "byte", "short", "int", "long", "double")},
     **dict.fromkeys(("string", "date", "timestamp", "timestamp_ntz"), pa.string()),
@@ -575,7 +574,8 @@ def _instants(texts: pa.Array, zone: str) -> pa.Array:
     except pa.ArrowInvalid:
         return texts.cast(SCALARS["timestamp"])
     if zone:
-        if (pc.max(texts).as_py() or "") >= _ZONE_RULES_END:
-            raise ValueError("the offset may be wrong")
-        local = pc.assume_timezone(local, zone)  # raises for an ambiguous time
+        first, second = to_utc(local.cast(pa.int64()).fill_null(0).to_numpy(), zone)
+        if (first != second).any():
+            raise ValueError("the clocks have repeated or skipped a time")
+        local = pa.array(first, mask=local.is_null().to_numpy(zero_copy_only=False))
     return local.cast(SCALARS["timestamp"])

@@ -3,11 +3,10 @@
 import difflib
 import re
 from collections.abc import Callable, Iterator, Mapping
-from functools import cache
-from zoneinfo import available_timezones
 
 import pyarrow as pa
 
+from orderwire.base.zones import zone_names
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.storage.lake import Lake
 
@@ -56,16 +55,11 @@ def unknown_table(lake: Lake, name: str) -> UnknownTableError:
 def checked_time_zone(name: str) -> str:
     """Return a zone's name or offset as both Spark and Python read it. Raises OptionError."""
     spelled = "UTC" if name.upper() == "UTC" else re.sub(r"^([+-])(\d:)", r"\g<1>0\2", name)
-    if not _OFFSET.fullmatch(spelled) and spelled not in _zones():
+    if not _OFFSET.fullmatch(spelled) and spelled not in zone_names():
         raise OptionError(
             f"unknown time zone {name!r}; expected a name such as Europe/Berlin, or +01:00"
         )
     return spelled
-
-
-@cache
-def _zones() -> set[str]:
-    return available_timezones() - {"localtime", "Factory"}
 
 
 def _folders(lake: Lake) -> list[str]:

@@ -77,6 +77,7 @@ def check_java() -> int:
 def spark_settings(settings: SessionSettings, scratch: Path) -> dict[str, str]:
     """Return a session's Spark configuration: our defaults, overridden by `settings.more`."""
     flags = [f"-Djava.io.tmpdir={scratch / 'tmp'}", f"-Dderby.system.home={scratch / 'derby'}"]
+    flags += ["--add-opens=java.base/java.time.zone=ALL-UNNAMED"]  # for `align_zones`
     if not (conf_folder() / "log4j2.properties").exists():
         flags += [f"-Dlog4j2.configurationFile={_log_settings().as_uri()}"]
     if settings.quick:

@@ -56,6 +56,7 @@ def prepare_executors(spark: SparkSession, *libraries: str, package: Path | None
             return False
         if context not in _available:
             _ship_sources(context, SHIPPED, Path(__file__).parents[2])
+            _ship_library(context, "tzdata")  # the executors' own may have other rules
             _available[context] = set()
         if package is not None and package.name not in _available[context]:
             _ship_sources(context, f"{package.name}-source.zip", package)
@@ -64,9 +65,7 @@ def prepare_executors(spark: SparkSession, *libraries: str, package: Path | None
             with described(spark, "check the libraries of executors"):
                 missing = _missing(context, sorted(wanted))
             for name in missing:
-                installed = importlib.metadata.distribution(_DISTRIBUTIONS.get(name, name))
-                files = (Path(file) for file in installed.files or () if ".." not in file.parts)
-                _ship(context, f"orderwire-{name}.zip", Path(str(installed.locate_file(""))), files)
+                _ship_library(context, name)
             _available[context] |= wanted
     return True
 
@@ -132,6 +131,12 @@ def _missing(context: Any, modules: list[str]) -> list[str]:
             f"worker, run {python} -m pip install 'pyarrow>={_ARROW_MAJOR_MIN}'"
         )
     return list(missing)
+
+
+def _ship_library(context: Any, name: str) -> None:
+    installed = importlib.metadata.distribution(_DISTRIBUTIONS.get(name, name))
+    files = (Path(file) for file in installed.files or () if ".." not in file.parts)
+    _ship(context, f"orderwire-{name}.zip", Path(str(installed.locate_file(""))), files)
 
 
 def _ship_sources(context: Any, name: str, package: Path) -> None:

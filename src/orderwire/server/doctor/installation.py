@@ -10,6 +10,7 @@ from importlib.util import find_spec
 from orderwire._compiled import VARIABLE, why_interpreted
 from orderwire.base.extras import EXTRAS, install_command, installed, release
 from orderwire.base.java import JavaMissingError, find_java
+from orderwire.base.zones import database_version
 from orderwire.server.doctor.findings import Finding
 
 _REQUIREMENT = re.compile(r"([\w.-]+)(?:\[.*?\])?\s*([^;]*)(?:;(.*))?")
@@ -35,6 +36,7 @@ def check_installation() -> Iterator[Finding]:
     yield _extras(next(iter(distributions), "orderwire"))
     yield _compiled()
     yield _java()
+    yield _zones()
 
 
 def _numbers(version: str) -> tuple[int, ...]:
@@ -108,3 +110,9 @@ def _java() -> Finding:
             return Finding("java", "note", "not usable, and not needed without the spark extra")
         return Finding("java", "problem", error.problem, f"{error.remedy}; check JAVA_HOME too")
     return Finding("java", "ok", f"Java {major} at {program}")
+
+
+def _zones() -> Finding:
+    if not _has("tzdata"):
+        return Finding("zones", "note", "no time zones, and not needed without the pipeline extra")
+    return Finding("zones", "ok", f"time zone database {database_version()}, from tzdata")

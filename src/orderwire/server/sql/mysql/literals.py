@@ -6,7 +6,7 @@ from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
 
-from orderwire.base.timestamps import zone_named
+from orderwire.base.zones import zone_named
 from orderwire.server.sql.errors import SqlError
 from orderwire.server.sql.mysql.values import NULL, SqlKind, Value, integer, text, unsupported
 from orderwire.server.sql.mysql.zones import Zone, timestamp
