@@ -17,6 +17,7 @@ _WORST_FIRST = {
     "lost": "lost samples",
     "unknown": "unknown intervals",
     "duplicate": "duplicates",
+    "late": "intervals with uncertain times",
     "dead_letter": "dead letters",
     "pending": "pending samples",
     "kept": "intervals kept at the source",

@@ -14,7 +14,7 @@ from orderwire.pipeline.sequences.spans import has_expired
 from orderwire.records.names import kafka_name
 from orderwire.records.status.assumptions import TRUSTED_SESSION, describe
 from orderwire.records.status.gaps import Gap
-from orderwire.records.status.records import Drop
+from orderwire.records.status.records import MAYBE_REPEATED, QUEUED, QUEUED_IN_STOP, Drop
 from orderwire.records.status.runs import Run, StatusSource, Uncovered
 
 _WEEKEND_MS = 3 * 86_400_000
@@ -54,6 +54,8 @@ class SourceAccount:
             for drop in run.drops():
                 if not drop.stream or drop.count is None:
                     yield from self._of_drop(run, drop)
+            for drop in run.marked():
+                yield from self._of_marked(run, drop)
         for interval in self._uncovered:
             if interval.excuse != TRUSTED_SESSION:
                 yield from self._of_interval(interval)
@@ -102,6 +104,25 @@ class SourceAccount:
                 state="startup" if drop.is_startup else gap.state,
                 is_lower_bound=gap.count is not None and run.undercounts(drop),
             )
+
+    def _of_marked(self, run: Run, drop: Drop) -> Iterator[Gap]:
+        start_ns = self._last_read_ns(run) if drop.reason == QUEUED_IN_STOP else drop.start_ns
+        for gap in self._of_drop(run, replace(drop, start_ns=min(start_ns, drop.start_ns))):
+            if drop.reason == MAYBE_REPEATED:
+                yield replace(gap, state="duplicate")
+            else:
+                yield replace(gap, state="late", reason=QUEUED)
+
+    def _last_read_ns(self, run: Run) -> int:
+        """Return the start of the downtime before a run, through any runs that never connected."""
+        start_ns = run.heartbeat.started_ns
+        for interval in reversed(self._uncovered):
+            if self._source.successors.get(interval.run.id) is run:
+                run = interval.run
+                start_ns = interval.start_ns
+                if run.covered_ns > run.heartbeat.started_ns:
+                    break
+        return start_ns
 
     def _of_interval(self, interval: Uncovered) -> Iterator[Gap]:
         run, start_ns, end_ns, reason, excuse = interval

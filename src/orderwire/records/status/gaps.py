@@ -21,11 +21,12 @@ State = Literal[
     "unknown",
     "stopped",
     "duplicate",
+    "late",
     "kept",
     "overwritten",
     "startup",
 ]
-_FAILURES = "lost", "unknown", "duplicate"
+_FAILURES = "lost", "unknown", "duplicate", "late"
 
 
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,7 +54,7 @@ class TopicScope(msgspec.Struct, frozen=True):
 
 
 class Gap(msgspec.Struct, frozen=True, kw_only=True):
-    """Samples without a row, or with several. Their times lie from `start_ns` to `end_ns`."""
+    """Samples with no row, several rows or a late time, between `start_ns` and `end_ns`."""
 
     source: str
     """A bridge's or participant's name. Empty if the gap may concern any source of the topic."""
@@ -65,7 +66,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     """None if the gap has not ended."""
     state: State
     count: int | None
-    """None if the state is `unknown` or `INTENDED`, and for uncounted duplicates and start-ups."""
+    """None for `unknown`, `late` and `INTENDED`, and for uncounted duplicates and start-ups."""
     reason: str | None = None
     table: str = ""
     """The table that lacks the samples. Empty for the tables of a fleet."""
@@ -79,7 +80,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_failure(self) -> bool:
-        """Whether the gap is `lost`, `unknown` or `duplicate`, and has no explanation."""
+        """Whether the gap is `lost`, `unknown`, `duplicate` or `late`, and has no explanation."""
         return self.state in _FAILURES and self.explanation is None
 
     @property

@@ -19,6 +19,7 @@ from orderwire.records.status.assumptions import TRUSTED_SESSION, UNREPORTED
 from orderwire.records.status.records import (
     AWAY,
     DISCONNECTED,
+    MARKED,
     SERVER_QUEUE,
     SESSION_LOST,
     Drop,
@@ -205,7 +206,7 @@ class Run(msgspec.Struct):
         return [drop for drop in self._reported_drops() if drop.reason in _SERVER_LOSSES]
 
     def drops(self) -> list[Drop]:
-        """Return the run's drops by start time, except `trusted_outages`.
+        """Return the run's drops by start time, except `trusted_outages` and `marked`.
 
         No sample is in two of them.
         """
@@ -213,8 +214,12 @@ class Run(msgspec.Struct):
         return [
             replace(drop, reason=DISCONNECTED) if drop.reason == AWAY else drop
             for drop in self._reported_drops()
-            if drop not in trusted
+            if drop not in trusted and drop.reason not in MARKED
         ]
+
+    def marked(self) -> list[Drop]:
+        """Return the intervals with samples that are stored, but late or possibly repeated."""
+        return [drop for drop in self._reported_drops() if drop.reason in MARKED]
 
     def _reported_drops(self) -> list[Drop]:
         listed = _with_ends([drop for page in self.pages.values() for drop in page.drops])
