@@ -10,7 +10,7 @@ import pytest
 from deltalake import write_deltalake
 from web_harness.lakes import times, write_tags
 
-from orderwire.pipeline.account.report import Gap, GapReport
+from orderwire.pipeline.account.report import Coverage, Gap, GapReport
 from orderwire.pipeline.errors import LakeError
 from orderwire.server.console.tables import gaps, lakes
 from orderwire.server.console.tables.view import View
@@ -119,6 +119,7 @@ def test_random_readings_agree_with_a_model(
     for name, series in zip(names, found, strict=True):
         own = [(at, None if bad == "Bad" else value) for at, it, value, bad in rows if it == name]
         states = {state["text"]: sum(state["held_ms"]) for state in series.pop("states")}
+        del series["readings"], series["carried_ms"]
         assert (series, states) == expected(own, set().union(*outages), minutes)
 
 
@@ -186,3 +187,51 @@ def test_ever_new_texts_and_huge_numbers_give_a_bounded_result(tmp_path, read):
     assert (others["text"], others["count"], sum(others["held_ms"])) == (None, 68, DAY - 32)
     assert [len(state["text"]) for state in states] == [100] * 32
     assert set(huge["mean"]) == {1.7e308}
+
+
+def test_a_fitted_view_begins_at_the_first_reading_of_a_new_series(tmp_path, read, account):
+    first = START + DAY - MINUTE
+    readings = [(first + n, topic, "n", n) for n in range(3) for topic in ("new", "old")]
+    write_tags(tmp_path / "t", [*readings, (START - 400 * DAY, "old", "n", 1)])
+    account(("**", "lost", START - DAY, START - HOUR))
+    found = read(topic=("new",), tag=("n",), fit=True)
+    assert (found["start_ms"], found["interval_ms"]) == (first, 100)
+    assert found["charts"][0][0]["readings"] == [(first + n, n) for n in range(3)]
+    assert read(topic=("new",), tag=("n",))["start_ms"] == START
+    for topics in (("new", "old"), ("absent", "absent")):
+        assert read(topic=topics, tag=("n", "n"), fit=True)["start_ms"] == START
+
+
+def test_booleans_are_states_and_floats_keep_their_own_digits(tmp_path, read):
+    columns = {
+        "_time": times([START, START, START + 6 * HOUR, START + 9 * HOUR]),
+        "_topic": ["a", "b", "a", "a"],
+        "on": [True, False, False, None],
+        "celsius": pa.array([21.3] * 4, pa.float32()),
+    }
+    write_deltalake(tmp_path / "t", pa.table(columns))
+    (on,), (celsius,) = read(column=("on", "celsius"), device=("a",))["charts"]
+    held = {state["text"]: sum(state["held_ms"]) for state in on["states"]}
+    assert (on["mean"], held) == ([], {"true": 6 * HOUR, "false": 18 * HOUR})
+    assert {*celsius["min"], *celsius["mean"], *celsius["max"]} == {21.3}
+    ((mixed,),) = read(column=("on",))["charts"]
+    shares = [(state["text"], state["count"], state["shares"]) for state in mixed["states"]]
+    assert (mixed["mean"], shares) == ([], [("true", 1, [0.5, 0]), ("false", 2, [0.5, 1])])
+
+
+def test_the_gaps_of_several_tags_are_known_only_where_those_of_each_are(tmp_path, read, account):
+    def covered(source, start, end):
+        totals = dict.fromkeys(("announced", "rows", "dead_letters", "lost", "pending"), 0)
+        bounds = {"start_ns": start * 10**6, "end_ns": end * 10**6}
+        return Coverage(source=source, topic=f"{source}/**", has_status=True, **bounds, **totals)
+
+    def known(*topics, **view):
+        found = read("gaps", topic=topics, tag=("n",) * len(topics), **view)
+        return found["has_account"] and (found["known_from_ms"], found["known_until_ms"])
+
+    write_tags(tmp_path / "t", [(START, "a/x", "n", 1)])
+    account(coverage=(covered("a", 0, START + HOUR), covered("b", START + MINUTE, START + DAY)))
+    assert known("a/x") == (START, START + HOUR)
+    assert known("b/x") == (START + MINUTE, START + DAY)
+    assert known("a/x", "b/x") == (START + MINUTE, START + HOUR)
+    assert known("a/x", start=START + 2 * HOUR) == (START + 2 * HOUR, START + 2 * HOUR)

@@ -100,10 +100,11 @@ def test_names_that_devices_chose_stay_names(site):
 
     def means(**view):
         found = site.get("history", "names", column=offered["columns"], end=START + 2, **view)
-        return [series["mean"] for (series,) in found["charts"]]
+        charts = [series for (series,) in found["charts"]]
+        return [it["mean"] or [state["text"] for state in it["states"]] for it in charts]
 
-    assert means(device=HOSTILE) == [[1], [1.5], [1], [7]]
-    assert means(device="8", by="unit") == [[pytest.approx(3)], [1.5], [0], [8]]
+    assert means(device=HOSTILE) == [[1], [1.5], ["true"], [7]]
+    assert means(device="8", by="unit") == [[pytest.approx(3)], [1.5], ["false"], [8]]
 
 
 @pytest.mark.parametrize(

@@ -108,7 +108,8 @@ class Plant:
         options |= {"stop": stop, "interval_s": 1 if stop else None}
         if self.kind == "fleet":
             return ingest_fleet(*given, **options)
-        return ingest_table(*given, table="plant", upsert=self.kind == "upsert", **options)
+        options.setdefault("table", "plant")
+        return ingest_table(*given, upsert=self.kind == "upsert", **options)
 
     def stored(self):
         """Return the numbers of all rows and dead letters, sorted."""

@@ -105,6 +105,7 @@ class Recorder:
         acknowledged=None,
         *,
         state="running",
+        until=None,
         drops=(),
         others=(),
         interval_ms=10**12,
@@ -127,7 +128,7 @@ class Recorder:
             windows=tuple(windows),
             assumptions=assumptions,
         )
-        times = at(self.began), at(self.began + last)
+        times = at(self.began), at(self.began + (until or last))
         beat = RunHeartbeat(
             self.stream,
             self.serial,

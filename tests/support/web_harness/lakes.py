@@ -39,11 +39,14 @@ def tag_rows(readings):
     """A reading is milliseconds, topic, tag, value and optionally quality, in the log's order."""
 
     def row(offset, time_ms, topic, tag, value, quality=None):
+        values = {{str: "text", bytes: "bytes"}.get(type(value), "number"): value}
+        if isinstance(value, bool):
+            values = {"number": float(value), "text": json.dumps(value)}
         return {
             "_time": None if time_ms is None else time_ms * 1_000,
             "topic": topic,
             "tag": tag,
-            {str: "text", bytes: "bytes"}.get(type(value), "number"): value,
+            **values,
             "quality": quality,
             "_offset": offset,
             "_timestamp_ms": time_ms or 10**12,

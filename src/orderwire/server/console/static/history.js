@@ -1,16 +1,18 @@
-// The results of the Tables page: a chart per column or tag, and the gaps.
-import { badge, card, count, duration, empty, grid, h } from "./elements.js";
-import { timeAxis, unambiguous } from "./localtime.js";
-import { colour, drawLines } from "./plot.js";
+// The charts of the Tables page: one card per column or tag.
+import { card, count, duration, empty, h, note, number } from "./elements.js";
+import { key, numberFigures, percent, seriesColour, stateColour, stateFigures, stateName, total } from "./figures.js";
+import { timeAxis, toSecond, unambiguous } from "./localtime.js";
+import { kept } from "./patch.js";
+import { colour, drawLines, escaped } from "./plot.js";
 
 const MARKERS_MAX = 120;
-const COLOURS = 8;
 const BREAK_SPACINGS = 4;
-const GAP_TONES = { lost: "bad", dead_letter: "bad", duplicate: "bad", unknown: "warn", pending: "", startup: "" };
-const number = (value) => value?.toLocaleString("en", Math.abs(value) < 1e5 ? { maximumSignificantDigits: 5 } : { maximumFractionDigits: 0 }) ?? "–";
-const total = (values) => values.reduce((sum, value) => sum + value, 0);
-const percent = (share) => `${(100 * share).toLocaleString("en", { maximumFractionDigits: 1 })} %`;
-const toneOf = (index) => `series-${Math.min(index, COLOURS - 1)}`;
+/** This share of the span lies beyond each end of the axis, so that a reading at an end is drawn whole. */
+const MARGIN = 0.015;
+const HOVER = "%{customdata}<extra></extra>";
+/** The kinds of shaded time, each with its name, colour and opacity. */
+const SHADES = { unknown: ["No value", "muted", 0.14], later: ["Not yet known", "warn", 0.2], gap: ["Gap", "bad", 0.2] };
+const BEHIND = { layer: "below", line: { width: 0 } };
 
 /** Split a series' indexes where it has no value, or without held values, where it pauses for unusually long. */
 function runs({ times_ms: times, held_ms: held }, interval) {
@@ -22,16 +24,21 @@ function runs({ times_ms: times, held_ms: held }, interval) {
   return found;
 }
 
-/** Return a band from the minimum to the maximum, and a line of the means. Held values form steps. */
-function numberTraces(series, index, interval, bounds) {
-  const tone = colour(toneOf(index));
+/** Return a band from the minimum to the maximum, a line of the means, and dots for a few readings. Held values form steps. */
+function numberTraces(series, index, { interval, bounds }) {
+  const tone = seriesColour(index);
   function points(at, _, run) {
     const [from, to] = bounds(series.times_ms[at]);
     return (series.held_ms?.[at] && run.length > 1 ? [from, to] : [(from + to - 1) / 2]).map((x) => ({ x, at }));
   }
   const parts = runs(series, interval).map((run) => run.flatMap(points));
   const joined = (values) => parts.flatMap((run) => [...values(run), null]);
-  const marked = (run) => run.length === 1 || (!series.held_ms && series.times_ms.length <= MARKERS_MAX);
+  const readings = series.readings ?? [];
+  const marked = (run) => !readings.length && (run.length === 1 || (!series.held_ms && series.times_ms.length <= MARKERS_MAX));
+  const hovers = series.times_ms.map((time, at) => {
+    const [max, mean, min] = [series.max[at], series.mean[at], series.min[at]].map((value, _, all) => number(value, all));
+    return `From ${unambiguous(time)}<br>Maximum ${max}<br>Mean ${mean}<br>Minimum ${min}<br>Values ${count(series.count[at])}`;
+  });
   return [{
     x: joined((run) => [...run, ...run.toReversed()].map(({ x }) => x)),
     y: joined((run) => [...run.map(({ at }) => series.max[at]), ...run.toReversed().map(({ at }) => series.min[at])]),
@@ -44,138 +51,148 @@ function numberTraces(series, index, interval, bounds) {
   }, {
     x: joined((run) => run.map(({ x }) => x)),
     y: joined((run) => run.map(({ at }) => series.mean[at])),
-    customdata: joined((run) => run.map(({ at }) => [series.min[at], series.max[at], series.count[at], unambiguous(series.times_ms[at])])),
+    customdata: joined((run) => run.map(({ at }) => hovers[at])),
     mode: parts.some(marked) ? "lines+markers" : "lines",
     marker: { size: joined((run) => run.map(() => (marked(run) ? 4 : 0))), opacity: 1, line: { width: 0 } },
     line: { width: 1.5, color: tone },
-    hovertemplate: "From %{customdata[3]}<br>Maximum %{customdata[1]:.5~g}<br>Mean %{y:.5~g}<br>Minimum %{customdata[0]:.5~g}<br>Values %{customdata[2]:,}<extra></extra>",
+    hovertemplate: HOVER,
+  }, {
+    x: readings.map(([time]) => time),
+    y: readings.map(([, value]) => value),
+    customdata: readings.map(([time, value]) => `${unambiguous(time)}<br>${number(value)}`),
+    mode: "markers",
+    marker: { size: 6, color: tone },
+    hovertemplate: HOVER,
   }];
 }
 
 /** Return bars with a state's share of each interval. */
-function stateTrace({ times_ms, held_ms }, index, bounds) {
+function stateTrace({ text, times_ms, held_ms, shares }, { bounds }) {
   const width = times_ms.map(bounds).map(([from, to]) => to - from);
+  const y = shares ?? held_ms.map((held, at) => held / width[at]);
   return {
     type: "bar",
     x: times_ms.map((time) => bounds(time)[0]),
-    y: held_ms.map((held, at) => held / width[at]),
+    y,
     width,
     offset: 0,
-    marker: { color: colour(toneOf(index)) },
-    customdata: times_ms.map(unambiguous),
-    hovertemplate: "From %{customdata}<br>%{y:.1~%} of the time<extra></extra>",
+    marker: { color: stateColour(text) },
+    customdata: times_ms.map((time, at) => `${escaped(stateName(text))}<br>From ${unambiguous(time)}<br>${escaped(percent(y[at]))} of the ${shares ? "values" : "time"}`),
+    hovertemplate: HOVER,
   };
 }
 
-function key(name, index) {
-  const entry = h("span", {}, name);
-  entry.style.setProperty("--tone", `var(--${toneOf(index)})`);
-  return h("span", { class: "key" }, entry);
-}
-
-function numberFigures(subject, names, all, span) {
-  function row(series, index) {
-    const held = total(series.held_ms ?? []);
-    const values = total(series.count);
-    const weight = (at) => (held ? series.held_ms[at] / held : series.count[at] / values);
-    const overall = series.mean.length && {
-      min: Math.min(...series.min),
-      mean: total(series.mean.map((mean, at) => mean * weight(at))),
-      max: Math.max(...series.max),
-    };
-    return { name: key(names[index], index), values, known: held / span, ...overall };
+/** Return the ranges of the intervals for which `lacks(held, width)` is true, given the time that these series held in them. */
+function rangesWithout(series, lacks, { start, end, interval, bounds }) {
+  const held = new Map();
+  for (const { times_ms, held_ms } of series) times_ms.forEach((time, at) => held.set(time, (held.get(time) ?? 0) + held_ms[at]));
+  const ranges = [];
+  for (let time = start - (start % interval); time < end; time += interval) {
+    const [from, to] = bounds(time);
+    if (!lacks(held.get(time) ?? 0, to - from)) continue;
+    if (ranges.at(-1)?.[1] === from) ranges.at(-1)[1] = to;
+    else ranges.push([from, to]);
   }
-  return grid([
-    [subject, "name", null, "name"],
-    ["Minimum", "min", number, "number"],
-    ["Mean", "mean", number, "number"],
-    ["Maximum", "max", number, "number"],
-    ["Values", "values", count, "number"],
-    ...(all[0].held_ms ? [["Time covered", "known", percent, "number"]] : []),
-  ], all.map(row));
+  return ranges;
 }
 
-function stateFigures(states, span) {
-  const name = (text) => text || h("i", {}, text == null ? "other texts" : "empty");
-  const clock = (seconds) => `${Math.floor(seconds / 3600)}:${new Date(seconds * 1000).toISOString().slice(14, 19)}`;
-  return grid([
-    ["State", "name", null, "name"],
-    ["Time (h:min:s)", "held", (ms) => clock(Math.round(ms / 1000)), "number"],
-    ["Share", "held", (ms) => percent(ms / span), "number"],
-    ["Values", "values", count, "number"],
-  ], states.map((state, index) => ({ name: key(name(state.text), index), held: total(state.held_ms), values: state.count })));
-}
+/** Return the parts of some ranges that lie outside another one. */
+const outside = (ranges, [start, end]) => ranges.flatMap(([from, to]) => [[from, Math.min(to, start)], [Math.max(from, end), to]]).filter(([from, to]) => from < to);
 
-/** A card with the series of one column or tag. `zoom(start, end)` is called when the user drags over it. */
-export function historyChart({ heading, controls, subject, names, series, interval_ms, start, end, zoom }) {
-  const bounds = (time) => [Math.max(time, start), Math.min(time + interval_ms, end)];
-  const states = series[0].states ?? [];
-  const hasNumbers = series.some((each) => each.mean.length);
-  const plot = h("div", { class: hasNumbers ? "series" : "series states" });
-  let shades = [];
-  let listens = false;
+/** Return a plot that lasts through refreshes, and follows the width of the page. */
+function timePlot(kind, zoom) {
+  const node = kept(h("div", { class: `series ${kind}` }));
+  let figure = null;
   function draw() {
-    if (!plot.clientWidth) return;
-    const tone = colour("bad");
-    const shade = ([x0, x1]) => ({ type: "rect", layer: "below", yref: "paper", y0: 0, y1: 1, x0, x1, fillcolor: tone, opacity: 0.18, line: { width: 2, color: tone } });
-    const traces = hasNumbers
-      ? series.flatMap((each, index) => numberTraces(each, index, interval_ms, bounds))
-      : states.map((each, index) => stateTrace(each, index, bounds));
-    drawLines(plot, traces, {
-      height: plot.clientHeight,
+    if (!node.clientWidth) return;
+    const { traces, shades, start, end } = figure;
+    const shapes = Object.entries(SHADES).flatMap(([name, [, tone, opacity]]) => shades[name].map(([x0, x1]) => (
+      { name, type: "rect", yref: "paper", y0: 0, y1: 1, x0, x1, fillcolor: colour(tone), opacity, line: { width: 2, color: colour(tone) }, ...(name === "unknown" && BEHIND) }
+    )));
+    const margin = (end - start) * MARGIN;
+    const isNew = !node.layout;
+    drawLines(node, traces, {
+      height: node.clientHeight,
       margin: { l: 56, r: 34, t: 16, b: 50 },
       showlegend: false,
       barmode: "stack",
       bargap: 0,
-      xaxis: timeAxis(start, end, Math.floor(plot.clientWidth / 90)),
+      xaxis: { ...timeAxis(start, end, Math.floor(node.clientWidth / 90)), range: [start - margin, end + margin], ticklabelstandoff: 4 },
       hoverlabel: { bgcolor: colour("card"), font: { color: colour("text"), size: 12 } },
-      yaxis: { fixedrange: true, ...(!hasNumbers && { range: [0, 1], tickformat: ".0%" }) },
-      shapes: shades.map(shade),
+      yaxis: { fixedrange: true, ticklabelstandoff: 4, ...(kind === "states" && { range: [0, 1], tickformat: ".0%" }) },
+      shapes,
     }, { doubleClick: false });
-    if (listens) return;
-    listens = true;
-    plot.on("plotly_relayout", () => zoom(Math.floor(plot.layout.xaxis.range[0]), Math.ceil(plot.layout.xaxis.range[1])));
+    if (isNew) node.on("plotly_relayout", () => zoom({ start: Math.floor(node.layout.xaxis.range[0]), end: Math.ceil(node.layout.xaxis.range[1]) }));
   }
   const observer = new ResizeObserver(draw);
-  observer.observe(plot);
-  const isWeighted = series.some((each) => each.held_ms?.some(Boolean));
-  const shown = hasNumbers ? `Minimum, ${isWeighted ? "time-weighted " : ""}mean and maximum` : "Time in each state";
-  const hasValues = hasNumbers || states.length > 0;
-  const remark = hasValues && h("span", { class: "muted" }, `${shown} per ${duration(interval_ms / 1000)}`);
-  const body = [
-    hasValues ? plot : empty("No values", "This range has no value that can be drawn."),
-    hasNumbers && numberFigures(subject, names, series, end - start),
-    states.length > 0 && h("div", { class: hasNumbers && "undrawn" }, stateFigures(states, end - start)),
-    hasNumbers && !series[0].held_ms && h("p", { class: "note" }, "These are the values of several devices. Choose devices for means that are weighted by time."),
-  ];
+  observer.observe(node);
   return {
-    node: card(heading, [remark, controls], body),
-    shade(ranges) {
-      shades = ranges;
-      if (ranges.length) draw();
+    show(given) {
+      if (JSON.stringify(given) !== JSON.stringify(figure)) requestAnimationFrame(draw); // once it is on the page
+      figure = given;
+      return node;
     },
     remove() {
       observer.disconnect();
-      Plotly.purge(plot);
+      Plotly.purge(node);
     },
   };
 }
 
-export function gapList({ has_account, warnings, assumptions, gaps, total: found }) {
-  const note = (...text) => h("p", { class: "note" }, text);
-  const time = (open) => (ms) => (ms == null ? open : unambiguous(ms - (ms % 1000)));
-  const columns = [
-    ["Topic", "topic", (topic, row) => [topic, row.source && h("small", { class: "line" }, row.source)], "name"],
-    ["From", "start_ms", time("unknown")],
-    ["To", "end_ms", time("now")],
-    ["State", "state", (state, row) => [badge(state.replace("_", " "), GAP_TONES[state]), [row.reason, row.explanation].map((text) => text && h("small", { class: "line" }, text))]],
-    ["Samples", "count", (n, row) => (n == null ? "unknown" : `${row.is_lower_bound ? "≥ " : ""}${count(n)}`), "number"],
-  ];
-  return [
-    found > 0 && grid(columns, gaps),
-    found > gaps.length && note(`The newest ${count(gaps.length)} of ${count(found)} gaps. `, h("code", {}, "orderwire lake gaps"), " lists all."),
-    !found && note(has_account ? "No gaps are known in this range." : "The lake has no account of this table, so its gaps are unknown."),
-    assumptions.map((text) => note(`Assumed: ${text}`)),
-    warnings.map((text) => note(text)),
-  ];
+/** Explain a series that has a value, but no reading in the range. */
+function silence({ carried_ms, count: counts, states = [] }, name, start) {
+  const isSilent = carried_ms != null && !total(counts) && !total(states.map((state) => state.count));
+  return isSilent && note(`${name} has no reading in this range. Its value is that of ${toSecond(carried_ms)}, ${duration((start - carried_ms) / 1000)} before the range.`);
+}
+
+function chartCard({ id, heading, controls, subject, names, series, shades }, range, plot) {
+  const { start, end, interval } = range;
+  const isHeld = Boolean(series[0].held_ms);
+  const hasNumbers = series.some((each) => each.mean.length);
+  function figure(kind, name, traces, unknown) {
+    const all = { unknown: [...shades.gap, ...shades.later].reduce(outside, unknown), ...shades };
+    const legend = Object.entries(SHADES).map(([each, [text]]) => all[each].length > 0 && key(text, null, `block ${each}`));
+    return [plot(JSON.stringify([id, kind, name]), kind).show({ traces, shades: all, start, end }), h("div", { class: "shades" }, legend)];
+  }
+  function numbers() {
+    const traces = series.flatMap((each, index) => numberTraces(each, index, range));
+    return [figure("numbers", "", traces, isHeld ? rangesWithout(series, (held) => !held, range) : []), numberFigures(subject, names, series, end - start)];
+  }
+  function states(each, index) {
+    const unknown = isHeld ? rangesWithout(each.states, (held, width) => held < width - 0.001, range) : [];
+    return [
+      series.length > 1 && h("h3", {}, names[index]),
+      !hasNumbers && figure("states", names[index], each.states.map((state) => stateTrace(state, range)), unknown),
+      stateFigures(each, end - start),
+    ];
+  }
+  const hasValues = hasNumbers || series.some((each) => each.states?.length);
+  const shown = hasNumbers ? `Minimum, ${isHeld ? "time-weighted " : ""}mean and maximum` : `${isHeld ? "Time in" : "Share of"} each state`;
+  const node = card(heading, [hasValues && h("span", { class: "muted" }, `${shown} per ${duration(interval / 1000)}`), controls],
+    !hasValues && empty("No values", "This range has no value that can be drawn."),
+    hasNumbers && numbers(),
+    hasValues && series.map((each, index) => (!hasNumbers || each.states?.length > 0) && states(each, index)),
+    series.map((each, index) => silence(each, series.length > 1 ? names[index] : `This ${subject.toLowerCase()}`, start)),
+    hasValues && !isHeld && note("These are the values of several devices. Choose devices to weight the values by time."),
+  );
+  node.dataset.key = id;
+  return node;
+}
+
+/** Return a function that makes the cards of some charts, and reuses their plots. `zoom(span)` is called when the user drags over one. */
+export function chartCards(zoom) {
+  let plots = new Map();
+  return (charts, { start, end, interval } = {}) => {
+    const unused = plots;
+    plots = new Map();
+    function plot(id, kind) {
+      plots.set(id, unused.get(id) ?? timePlot(kind, zoom));
+      unused.delete(id);
+      return plots.get(id);
+    }
+    const bounds = (time) => [Math.max(time, start), Math.min(time + interval, end)];
+    const cards = charts.map((chart) => chartCard(chart, { start, end, interval, bounds }, plot));
+    unused.forEach((each) => each.remove());
+    return cards;
+  };
 }

@@ -20,6 +20,7 @@ const offsetText = (ms) => `${offset(ms) < 0 ? "-" : "+"}${utc(Math.abs(offset(m
 const isNearChange = (ms) => offset(ms - 2 * HOUR) !== offset(ms + 2 * HOUR);
 /** Like `local`, with the offset from UTC around a change of the clocks. */
 export const unambiguous = (ms) => (isNearChange(ms) ? `${local(ms)} ${offsetText(ms)}` : local(ms));
+export const toSecond = (ms) => unambiguous(Math.floor(ms / SECOND) * SECOND);
 
 function clockTicks(start, end, step) {
   const stride = Math.min(step, step < 15 * MINUTE ? 5 * MINUTE : 15 * MINUTE); // divides every offset

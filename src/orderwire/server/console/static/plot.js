@@ -1,24 +1,22 @@
-// What all charts share. Plotly interprets markup in labels, so it gets only numbers and constant
-// names; text from users goes into ordinary elements.
-import { empty, h } from "./elements.js";
+// What all charts share. Plotly interprets markup in labels, so text from users goes through `escaped`.
 
-let plotly = null;
-
-export const loadPlotly = () =>
-  (plotly ??= new Promise((onload, onerror) => document.head.append(h("script", { src: "plotly.js", onload, onerror }))));
-export const noPlotly = () => empty("No chart", "plotly.js did not load; reload the page.");
 export const colour = (name) => getComputedStyle(document.body).getPropertyValue(`--${name}`);
+export const escaped = (text) => text.replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;");
+
+/** Plotly would take a swipe for a zoom, so that a finger could not scroll the page. A tap still arrives as a click. */
+const withholdTouch = (event) => event.stopPropagation();
 
 /** Draw lines over time, in the page's colours. */
 export function drawLines(plot, traces, { xaxis, yaxis, ...layout }, config = {}) {
   const axis = { gridcolor: colour("line"), zerolinecolor: colour("line") };
+  plot.addEventListener("touchstart", withholdTouch, { capture: true, passive: true });
   Plotly.react(plot, traces, {
     width: plot.clientWidth,
     font: { family: getComputedStyle(plot).fontFamily, size: 11, color: colour("muted") },
     paper_bgcolor: colour("card"),
     plot_bgcolor: colour("card"),
     xaxis: { ...axis, type: "date", showgrid: false, ...xaxis },
-    yaxis: { ...axis, ...yaxis },
+    yaxis: { ...axis, automargin: true, exponentformat: "e", minexponent: 12, separatethousands: true, ...yaxis },
     ...layout,
   }, { displayModeBar: false, showTips: false, ...config });
 }

@@ -1,32 +1,16 @@
 // The history of a table's tags or numeric columns. The URL holds the view, with times in UTC.
-import { card, count, empty, failure, get, go, h, query } from "./elements.js";
-import { gapList, historyChart } from "./history.js";
-import { local, zone } from "./localtime.js";
-import { utc } from "./message.js";
-import { loadPlotly, noPlotly } from "./plot.js";
+import { choiceLists } from "./choices.js";
+import { banner, code, count, empty, failure, go, h, query } from "./elements.js";
+import { gapCard } from "./gaps.js";
+import { chartCards } from "./history.js";
+import { live, loadScript, SLOW_MS } from "./live.js";
+import { toSecond, zone } from "./localtime.js";
+import { kept, patch } from "./patch.js";
+import { rangeForm, RANGES, spanOf, wholeSeconds } from "./range.js";
 import { tagList, withoutTag } from "./tags.js";
 
-const COLUMNS_MAX = 6;
-const DEVICES_MAX = 8;
-const FILTER_DELAY_MS = 300;
-const HOUR = 3_600_000;
-const RANGES = {
-  "1h": ["Last hour", HOUR],
-  "24h": ["Last 24 hours", 24 * HOUR],
-  "7d": ["Last 7 days", 7 * 24 * HOUR],
-  "30d": ["Last 30 days", 30 * 24 * HOUR],
-  "365d": ["Last 365 days", 365 * 24 * HOUR],
-  all: ["All rows"],
-};
-
-const code = (text) => h("code", {}, text);
-const label = (text, input) => h("label", {}, text, input);
-const option = (value, text, chosen) => h("option", { value, selected: value === chosen }, text);
-const panel = (content) => h("div", { class: "card" }, content);
-const wholeSeconds = ({ start, end }) => ({ start: Math.floor(start / 1000) * 1000, end: Math.ceil(end / 1000) * 1000 });
-const stamp = (ms) => utc(ms).replace(" ", "T").replace(".000", "");
-/** Return the milliseconds of a date or a time without a zone, in UTC. */
-const parseUtc = (text) => Date.parse(/[T ]\d\d:\d\d/.test(text) ? `${text.replace(" ", "T").replace(/Z$/, "")}Z` : text);
+const REFRESH_MS = 5000;
+const hasSeveralLakes = (tables) => new Set(tables.map(({ lake }) => lake)).size > 1;
 
 function viewInUrl() {
   const given = new URLSearchParams(location.hash.split("?")[1]);
@@ -34,26 +18,6 @@ function viewInUrl() {
   const all = (name) => [...new Set(given.getAll(name))];
   const chosen = { column: all("column"), by, device: all("device"), topic: given.getAll("topic"), tag: given.getAll("tag") };
   return { lake, table, ...chosen, range: from || to ? null : Object.hasOwn(RANGES, range) ? range : "24h", from, to };
-}
-
-/** A card of checkboxes, of which at most `most` can be checked. */
-function checklist({ heading, most, controls, choose, filter }) {
-  const items = h("div", { class: "choices", role: "group", "aria-label": heading });
-  const search = h("input", { type: "search", placeholder: "Filter", "aria-label": `Filter: ${heading}`, oninput: () => filter(search.value) });
-  let chosen = [];
-  const limit = () => items.querySelectorAll("input").forEach((box) => (box.disabled = !box.checked && chosen.length >= most));
-  function toggle({ target }) {
-    chosen = target.checked ? [...chosen, target.value] : chosen.filter((name) => name !== target.value);
-    limit();
-    choose(chosen);
-  }
-  function show(offered, checked, remark) {
-    chosen = checked;
-    const item = (value) => h("label", {}, h("input", { type: "checkbox", value, checked: chosen.includes(value), onchange: toggle }), h("span", {}, value));
-    items.replaceChildren(...[...chosen.filter((name) => !offered.includes(name)), ...offered].map(item), h("small", {}, remark));
-    limit();
-  }
-  return { node: card(heading, h("small", {}, `up to ${most}`), h("div", { class: "narrowing" }, controls, search), items), show, search };
 }
 
 /** Read a URL's devices as topics and its columns as tags. Return what names no single tag, as a search. */
@@ -67,198 +31,119 @@ function adoptTags(view) {
   return topics[0] ?? tags[0] ?? "";
 }
 
-/** An input for a local time. Until it is edited, it keeps which of two repeated hours it shows. */
-function timeInput(name, oninput) {
-  const node = h("input", { name, type: "datetime-local", step: "any", required: true, min: "1969-12-31T00:00", max: "9999-12-31T23:59", oninput });
-  let shown = {};
-  function set(ms) {
-    node.value = local(ms);
-    shown = { ms, text: node.value };
-  }
-  return { node, set, stamp: () => stamp(node.value === shown.text ? shown.ms : Math.max(0, Date.parse(node.value))) };
+function tableChooser(view, tables) {
+  const chosen = tables.findIndex(({ lake, table }) => lake === view.lake && table === view.table);
+  const open = ({ target }) => go("tables", { ...tables[target.value], range: view.range, from: view.from, to: view.to });
+  const option = ({ lake, table }, at) => h("option", { value: at, selected: at === chosen, "data-key": `${lake}/${table}` }, hasSeveralLakes(tables) ? `${table} (${lake})` : table);
+  return ["Table", h("select", { name: "table", onchange: open }, chosen < 0 && h("option", { disabled: true, selected: true }, "Choose a table"), tables.map(option))];
 }
 
-function explorer(view, tables, { columns, groupings, time, has_tags }, clockOffset) {
-  const tags = has_tags && !view.by ? tagList(view, adoptTags(view), change) : null;
-  const results = h("div", { class: "view" });
-  const where = () => ({ lake: view.lake, table: view.table, by: view.by, topic: view.topic, tag: view.tag, ...span });
-  let span = null;
-  let charts = [];
-  let listed = "";
-  let loading = new AbortController();
-  let typing = 0;
+/** Return the form, the lists and the charts of one table. Call `show()` when `known` has changed: the tables, the schema and the clock. */
+function explorer(view, known) {
+  const hasTags = known.has_tags && !view.by;
+  const now = () => Date.now() + known.clockOffset;
+  const where = () => ({ lake: view.lake, table: view.table, by: view.by });
+  const inUrl = () => `#tables?${query({ ...view, lake: hasSeveralLakes(known.tables) ? view.lake : null })}`;
+  const chooser = h("label");
+  const form = rangeForm(view, chooser, change);
+  const lists = hasTags ? tagList(view, adoptTags(view), change) : choiceLists(view, known, () => ({ ...where(), ...spanOf(view, now()) }), change);
+  const cardsOf = chartCards(form.zoom);
+  const results = live(load, { every: REFRESH_MS, timeout: SLOW_MS, class: "view" });
 
-  const inUrl = () => `#tables?${query({ ...view, lake: new Set(tables.map(({ lake }) => lake)).size > 1 ? view.lake : null })}`;
   function change(values) {
-    Object.assign(view, values);
+    const changed = { ...form.takeTyped(), ...values };
+    Object.assign(view, changed);
     if (location.hash !== inUrl()) history.pushState(null, "", inUrl());
-    load();
-  }
-  function setSpan(start, end) {
-    const [from, to] = Object.values(end - start > 60_000 ? wholeSeconds({ start, end }) : { start, end }).map((ms) => stamp(Math.max(0, ms)));
-    change({ range: null, from, to });
-  }
-  function widen() {
-    const half = Math.ceil((span.end - span.start) / 2);
-    setSpan(span.start - half, span.end + half);
-  }
-
-  const [from, to] = ["from", "to"].map((name) => timeInput(name, () => (range.value = "")));
-  const range = h("select", { name: "range", onchange: () => range.value && change({ range: range.value, from: null, to: null }) },
-    Object.entries(RANGES).map(([value, [text]]) => option(value, text)),
-    option("", "Custom"),
-  );
-  const wider = h("button", { type: "button", onclick: widen }, "Zoom out");
-  const download = h("a", { class: "button", download: true, hidden: true }, "Download CSV");
-  function submit(event) {
-    event.preventDefault();
-    listed = "";
-    change(range.value ? { range: range.value, from: null, to: null } : { range: null, from: from.stamp(), to: to.stamp() });
-  }
-  const form = h("form", { class: "card", onsubmit: submit },
-    tableChooser(view, tables), label("Range", range), label(`From (${zone})`, from.node), label("To", to.node),
-    h("button", { class: "primary" }, "Show"), wider, download,
-  );
-
-  const columnList = checklist({ heading: "Columns", most: COLUMNS_MAX, choose: (column) => change({ column }), filter: listColumns });
-  function listColumns(text = "") {
-    const matching = columns.filter((name) => name.toLowerCase().includes(text.toLowerCase()));
-    columnList.show(matching, view.column, matching.length ? "" : "No numeric columns match.");
-  }
-  const by = h("select", { "aria-label": "Column that names the devices", onchange: () => change({ by: by.value, device: [] }) },
-    groupings.map((name) => option(name, `By ${name}`, view.by)),
-  );
-  const deviceList = checklist({
-    heading: "Devices",
-    most: DEVICES_MAX,
-    controls: by,
-    choose: (device) => change({ device }),
-    filter() {
-      clearTimeout(typing);
-      typing = setTimeout(listDevices, FILTER_DELAY_MS);
-    },
-  });
-  async function listDevices() {
-    const wanted = { ...where(), q: deviceList.search.value };
-    const key = JSON.stringify([view.by, view.range, view.from, view.to, wanted.q]);
-    if (!span) return deviceList.show([], view.device, "");
-    if (key === listed) return;
-    listed = key;
-    const found = await get("tables/devices", wanted).catch((error) => ({ devices: [], error }));
-    if (key !== listed) return;
-    const remark = found.more ? "There are more; use the filter." : found.devices.length ? "" : "None found in this range.";
-    deviceList.show(found.devices, view.device, found.error?.message ?? remark);
-  }
-
-  function show(drawn, ...content) {
-    charts.forEach((chart) => chart.remove());
-    charts = drawn;
-    results.removeAttribute("aria-busy");
-    results.replaceChildren(...drawn.map((chart) => chart.node), ...content);
-  }
-  async function resolveSpan(signal) {
-    const now = Math.ceil((Date.now() + clockOffset) / 1000) * 1000;
-    if (view.range === "all") {
-      if (tags && !view.tag.length) return null;
-      const extent = await get("tables/extent", { ...where(), start: null, end: null }, signal);
-      return extent.start == null ? null : wholeSeconds(extent);
-    }
-    if (view.range) return { start: now - RANGES[view.range][1], end: now };
-    const [start, end] = [view.from ? parseUtc(view.from) : 0, view.to ? parseUtc(view.to) : now];
-    if (Number.isNaN(start + end)) throw new Error("A time in the URL is invalid; write it like 2026-01-31T09:30:00, in UTC.");
-    return { start, end };
-  }
-  function noRows() {
-    const all = h("button", { onclick: () => change({ range: "all", from: null, to: null }) }, "Show all rows");
-    const subject = tags ? "The chosen tags have" : view.device.length ? "The chosen devices have" : "The table has";
-    return h("div", { class: "empty" }, h("h3", {}, "No rows"), h("p", {}, `${subject} no rows in this range.`), view.range !== "all" && h("p", {}, all));
+    lists.show();
+    if ("range" in changed || "by" in changed) lists.reload?.();
+    results.reload();
   }
   function titles(at) {
-    if (!tags) return { heading: view.column[at], subject: "Device", names: view.device.length ? view.device : ["All devices"] };
+    if (!hasTags) return { id: view.column[at], heading: view.column[at], subject: "Device", names: view.device.length ? view.device : ["All devices"] };
     const others = withoutTag(view, at);
     return {
+      id: JSON.stringify([view.topic[at], view.tag[at], at]),
       heading: [h("small", { class: "line" }, view.topic[at]), view.tag[at]],
       controls: h("button", { class: "remove", "aria-label": "Remove", title: "Remove", onclick: () => change(others) }, "×"),
       subject: "Tag",
       names: [view.tag[at]],
     };
   }
-  async function draw(signal) {
-    span = await resolveSpan(signal);
-    wider.disabled = !span;
-    if (span) {
-      from.set(span.start);
-      to.set(span.end);
-    }
-    if (tags && !view.tag.length) return show([], panel(empty("No tag chosen", "Choose a tag to draw its history.")));
-    if (!span) return show([], panel(empty("No rows", tags ? "The chosen tags have no readings with a time." : "This table is empty.")));
-    if (!tags && !view.column.length) {
-      return show([], panel(columns.length ? empty("No column chosen", "Choose a numeric column to draw it.") : empty("No numbers", "This table has no numeric columns.")));
-    }
-    const wanted = { ...where(), device: view.device };
-    const [result] = await Promise.all([get("tables/history", { ...wanted, column: view.column }, signal), loadPlotly()]);
-    signal.throwIfAborted();
-    download.href = `api/tables/csv?${query({ ...wanted, column: view.column, zone })}`;
-    download.hidden = false;
-    const chart = (series, at) => historyChart({ ...titles(at), series, interval_ms: result.interval_ms, ...span, zoom: setSpan });
+  function noRows() {
+    const subject = hasTags ? "The chosen tags have" : view.device.length ? "The chosen devices have" : "The table has";
+    const all = view.range !== "all" && h("p", {}, h("button", { onclick: () => form.choose("all") }, "Show all rows"));
+    return h("div", { class: "empty" }, h("h3", {}, "No rows"), h("p", {}, `${subject} no rows in this range.`), all);
+  }
+  function nothingChosen() {
+    if (hasTags) return empty("No tag chosen", "Choose a tag to draw its history.");
+    return known.columns.length ? empty("No column chosen", "Choose a numeric column to draw it.") : empty("No numbers", "This table has no numeric columns.");
+  }
+  function drawn(result, report, span) {
     const hasValues = result.rows > 0 || result.charts.flat().some((series) => series.mean.length || series.states?.length);
-    const caption = h("p", { class: "muted" }, `${count(result.rows)} ${result.rows === 1 ? "row" : "rows"} by `, code(time), `, in the time zone ${zone}. Drag over a chart to zoom in.`);
-    const gaps = h("div", {}, h("p", { class: "note" }, "Reading…"));
-    show(hasValues || tags ? result.charts.map(chart) : [], result.rows ? caption : panel(noRows()), card("Gaps", h("span", { class: "key shaded" }, h("span", {}, "Shaded in the charts")), gaps));
-    get("tables/gaps", wanted, signal).then((report) => {
-      if (signal.aborted) return;
-      gaps.replaceChildren(h("div", {}, gapList(report)));
-      charts.forEach((each, at) => each.shade(report.tag_shades[at] ?? report.shades));
-    }, (error) => gaps.replaceChildren(failure(error)));
+    const start = result.start_ms;
+    const clipped = (ranges) => ranges.filter(([, to]) => to >= start).map(([from, to]) => [Math.max(from, start), to]);
+    const later = report.known_until_ms < span.end ? [[report.known_until_ms, span.end]] : [];
+    const shades = (at) => ({ later: clipped(later), gap: clipped(report.tag_shades?.[at] ?? report.shades ?? []) });
+    const charts = hasValues || hasTags ? result.charts.map((series, at) => ({ ...titles(at), series, shades: shades(at) })) : [];
+    const caption = h("p", { class: "muted" },
+      `${count(result.rows)} ${result.rows === 1 ? "row" : "rows"} by `, code(known.time), `, in the time zone ${zone}. `,
+      start > span.start && `The charts begin at the first reading, ${toSecond(start)}. `,
+      h("span", { class: "mouse" }, "Drag over a chart to zoom in."),
+    );
+    return [cardsOf(charts, { start, end: span.end, interval: result.interval_ms }), hasValues ? caption : noRows(), gapCard(report, span)];
   }
-  async function load() {
-    loading.abort();
-    const { signal } = (loading = new AbortController());
-    range.value = view.range ?? "";
-    download.hidden = true;
-    tags?.mark();
-    results.setAttribute("aria-busy", true);
-    await draw(signal).catch((error) => signal.aborted || show([], panel(error instanceof Error ? failure(error) : noPlotly())));
-    if (!signal.aborted && !tags && groupings.length) listDevices();
+  async function load({ get }) {
+    const selection = { ...where(), topic: view.topic, tag: view.tag, device: view.device, column: view.column };
+    const isChosen = view.tag.length + view.column.length > 0;
+    let span = spanOf(view, now());
+    if (!span && isChosen) {
+      const extent = await get("tables/extent", selection);
+      span = extent.start == null ? null : wholeSeconds(extent);
+    }
+    form.show(span, span && isChosen ? selection : null);
+    if (!isChosen) return [cardsOf([]), nothingChosen()];
+    if (!span) return [cardsOf([]), empty("No rows", hasTags ? "The chosen tags have no readings." : "This table is empty.")];
+    await loadScript("plotly.js");
+    const [result, report] = await Promise.all([
+      get("tables/history", { ...selection, ...span, fit: Boolean(view.range) }),
+      // The charts are of use even if the lake's account cannot be read.
+      get("tables/gaps", { ...selection, ...span }).catch((error) => (error.status ? { error } : Promise.reject(error))),
+    ]);
+    return drawn(result, report, span);
+  }
+  function show() {
+    patch(chooser, tableChooser(view, known.tables));
+    lists.show();
+    return nodes;
   }
 
-  if (!tags && !view.column.length) view.column = columns.slice(0, 1);
+  if (!hasTags && !view.column.length) view.column = known.columns.slice(0, 1);
   history.replaceState(null, "", inUrl());
-  listColumns();
-  deviceList.show([], view.device, "Reading…");
-  results.append(panel(h("div", { class: "empty" }, "Reading…")));
-  load();
-  return [form, h("div", { class: "explorer" }, tags?.node ?? h("div", { class: "view" }, columnList.node, groupings.length > 0 && deviceList.node), results)];
-}
-
-function tableChooser(view, tables) {
-  const chosen = tables.findIndex(({ lake, table }) => lake === view.lake && table === view.table);
-  const several = new Set(tables.map(({ lake }) => lake)).size > 1;
-  const open = ({ target }) => go("tables", { ...tables[target.value], range: view.range, from: view.from, to: view.to });
-  return label("Table", h("select", { name: "table", onchange: open },
-    chosen < 0 && h("option", { disabled: true, selected: true }, "Choose a table"),
-    tables.map(({ lake, table }, at) => option(at, several ? `${table} (${lake})` : table, chosen)),
-  ));
+  const nodes = [kept(form.node), kept(h("div", { class: "explorer" }, lists.node, results.node))];
+  return show;
 }
 
 export function tables() {
-  const node = h("div", { class: "view" }, panel(h("div", { class: "empty" }, "Reading…")));
-  async function content() {
-    const view = viewInUrl();
+  const view = viewInUrl();
+  const known = {};
+  let showExplorer = null;
+  async function load({ get }) {
     const { lakes, now_ms } = await get("tables");
     const clockOffset = now_ms - Date.now();
-    if (!lakes.length) return [panel(empty("No lake", "Run ", code("orderwire up --ingest FILE"), ", or start the console with ", code("--lake FOLDER"), "."))];
-    const banners = lakes.filter(({ error }) => error).map(({ error }) => h("p", { class: "banner", role: "status" }, error));
+    if (!lakes.length) return empty("No lake", "Run ", code("orderwire up --ingest FILE"), ", or start the console with ", code("--lake FOLDER"), ".");
+    const banners = lakes.filter(({ error }) => error).map(({ error }) => banner(error));
     const all = lakes.flatMap(({ lake, tables: names }) => names.map((table) => ({ lake, table })));
-    if (!all.length) return [...banners, panel(empty("No tables", `A table appears in ${lakes.map(({ lake }) => lake).join(" or ")} once an ingest has stored typed rows.`))];
-    view.table ??= (all.find(({ lake }) => lake === view.lake) ?? all[0]).table;
-    view.lake ??= (all.find(({ table }) => table === view.table) ?? all[0]).lake;
+    if (!all.length) return [banners, empty("No tables", `A table appears in ${lakes.map(({ lake }) => lake).join(" or ")} once an ingest has stored typed rows.`)];
+    const table = view.table ?? (all.find(({ lake }) => lake === view.lake) ?? all[0]).table;
+    const lake = view.lake ?? (all.find((each) => each.table === table) ?? all[0]).lake;
     try {
-      const offered = await get("tables/columns", { lake: view.lake, table: view.table });
-      return node.isConnected ? [...banners, ...explorer(view, all, offered, clockOffset)] : [];
+      Object.assign(known, await get("tables/columns", { lake, table }), { tables: all, clockOffset });
     } catch (error) {
-      return [...banners, h("form", { class: "card" }, tableChooser(view, all)), panel(failure(error))];
+      if (!error.status || (showExplorer && error.status >= 500)) throw error;
+      return [banners, h("form", { class: "card" }, h("label", {}, tableChooser({ ...view, lake, table }, all))), failure(error)];
     }
+    showExplorer ??= explorer(Object.assign(view, { lake, table }), known);
+    return [banners, showExplorer()];
   }
-  return { live: false, subject: "The tables are", parts: [{ node, refresh: async () => node.replaceChildren(...(await content())) }] };
+  return { subject: "The tables are", parts: [live(load, { every: REFRESH_MS, class: "view" })] };
 }

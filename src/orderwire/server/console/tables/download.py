@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from orderwire.base import LocalProtocolError
 from orderwire.base.text import csv_field
-from orderwire.base.timestamps import zone_named
+from orderwire.base.zones import zone_named
 from orderwire.server.console.tables.scans import Scanner
 from orderwire.server.console.tables.selection import any_of, selection_of
 from orderwire.server.console.tables.view import View

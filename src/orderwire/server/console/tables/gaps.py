@@ -12,10 +12,11 @@ from orderwire.base.names import decode, topic_name
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import combined, ingests_of, table_report
-from orderwire.pipeline.account.report import GapReport
+from orderwire.pipeline.account.report import AFTER_ACCOUNT, GapReport
 from orderwire.pipeline.account.startups import with_summed_startups
 from orderwire.pipeline.account.unchecked import fleet_tables
 from orderwire.pipeline.errors import PipelineError
+from orderwire.recorder.incidents.coverage import beyond_account
 from orderwire.records.status.gaps import Gap
 from orderwire.server.console.polling import Row
 from orderwire.server.console.tables.scans import Scanner
@@ -34,24 +35,50 @@ _HARMLESS = ("duplicate", "startup")
 
 
 def read_gaps(table: Scanner, view: View) -> Row:
-    """Return the gaps that may concern the view, and the time ranges to shade."""
+    """Return the gaps that may concern the view, and the time ranges to shade.
+
+    The list is complete only from `known_from_ms` to `known_until_ms`.
+    """
     report = explained(_report(table), EXPLANATIONS.load(table.lake).values())
     chosen = _concerning(report, table, view, view.start)
-    tags = [source.view for source in selection_of(table, view).sources] if view.tag else []
+    sources = selection_of(table, view).sources
+    parts = [_concerning(report, table, source.view, view.start) for source in sources]
+    known = [_known_range(part, view) for part in parts]
     newest = sorted(chosen.gaps, key=lambda gap: gap.bounds[::-1], reverse=True)
     newest = with_summed_startups(newest, STARTUPS_LISTED_MAX)
-    listed = newest[:LISTED_MAX]
+    listed = [_with_open_end(gap, chosen) for gap in newest[:LISTED_MAX]]
     if table.has_tags:
         listed = [replace(gap, topic=decode(gap.topic)) for gap in listed]
     return {
-        "has_account": bool(report.coverage or report.gaps),
+        "has_account": all(part.coverage or part.gaps for part in parts),
+        "known_from_ms": max(start for start, _ in known),
+        "known_until_ms": min(end for _, end in known),
         "warnings": report.warnings,
         "assumptions": sorted({each.text for each in chosen.assumptions}),
         "total": len(newest),
         "gaps": list(map(_row, listed)),
         "shades": _shades(newest, view),
-        "tag_shades": [_shades(_concerning(report, table, it, it.start).gaps, it) for it in tags],
+        "tag_shades": [_shades(part.gaps, view) for part in parts if view.tag],
     }
+
+
+def _known_range(report: GapReport, view: View) -> Interval:
+    """Return the view's milliseconds between the start of this account and its earliest end."""
+    starts = (each.start_ns // NS_PER_MS for each in report.coverage if each.start_ns is not None)
+    beyond = beyond_account(report, view.start * NS_PER_MS, view.end * NS_PER_MS)
+    ends = ((gap.start_ns or 0) // NS_PER_MS for gap in beyond if gap.reason == AFTER_ACCOUNT)
+    return max(view.start, min(starts, default=0)), min(ends, default=view.end)
+
+
+def _with_open_end(gap: Gap, report: GapReport) -> Gap:
+    """Remove the end of an outage that lasted until its source's latest status."""
+    ends_ms = [
+        (each.end_ns or 0) // NS_PER_MS
+        for each in report.coverage
+        if each.source == gap.source and each.has_status and not each.has_ended
+    ]
+    is_ongoing = gap.state == "unknown" and gap.bounds[1] >= max(ends_ms, default=inf) * NS_PER_MS
+    return replace(gap, end_ns=None) if is_ongoing else gap
 
 
 def unknown_times(table: Scanner, views: Sequence[View], now_ns: int) -> list[list[Interval]]:

@@ -17,6 +17,8 @@ from orderwire.server.console.polling import Row
 
 STATES_MAX = 32
 """Further texts of a series count as one state."""
+READINGS_MAX = 120
+"""A series with up to this many numbers also lists them."""
 GAP_END_TOLERANCE_US = 2_000_000
 """Gaps have record times, so the reading that ends one often has a slightly earlier time itself."""
 _NO_STATE = -1
@@ -52,6 +54,9 @@ class HeldSeries:
         self._state_held = np.zeros((STATES_MAX + 1, size))
         """By state and interval, the time held. The last row is for all texts beyond `_states`."""
         self._state_count = np.zeros(STATES_MAX + 1, np.int64)
+        self._readings: list[tuple[float, float]] = []
+        self._carried_ms: int | None = None
+        """The time of the last reading before the start."""
         self._last = np.int64(0), np.float64(np.nan), np.int8(_NO_STATE)
         """The time, number and state of the latest reading, which may still hold."""
 
@@ -71,6 +76,10 @@ class HeldSeries:
         values = numbers[counted]
         slots, firsts = self._widen(times[counted], values)
         self._count[slots] += np.diff(firsts, append=len(values))
+        if self._count.sum() <= READINGS_MAX:
+            self._readings += zip((times[counted] / 1_000).tolist(), values.tolist(), strict=True)
+        if not is_inside[0]:
+            self._carried_ms = int(times[~is_inside][-1]) // 1_000
         with np.errstate(over="ignore", invalid="ignore"):
             self._sum[slots] += np.add.reduceat(values, firsts)
         self._hold(times, numbers, states)
@@ -94,7 +103,11 @@ class HeldSeries:
         }
         has_number = self._min <= self._max
         series = {name: values[has_number].tolist() for name, values in columns.items()}
-        return series | {"states": self._state_rows()}
+        return series | {
+            "states": self._state_rows(),
+            "readings": self._readings if self._count.sum() <= READINGS_MAX else [],
+            "carried_ms": self._carried_ms,
+        }
 
     def _hold(self, times: _Integers, numbers: _Doubles, states: _States) -> None:
         """Account for the time from the previous reading to the last of these."""

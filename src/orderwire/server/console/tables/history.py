@@ -1,10 +1,12 @@
 """The series of a view's charts. Their memory does not depend on the number of rows."""
 
+import math
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
@@ -20,6 +22,8 @@ INTERVALS_MAX = 750
 EARLIER_ROWS_MAX = 50_000_000
 """How far a wide table is searched for the value before a range. Unlike a tag table, it is not
 sorted by device, so a device without such a value would cost a scan of all rows."""
+FITTED_SHARE = 0.25
+"""A view is fitted to a series that begins within this last part of its range."""
 _MINUTE = 60_000
 _HOUR = 3_600_000
 _DAY = 86_400_000
@@ -41,12 +45,40 @@ class _Key(NamedTuple):
 
 def read_history(table: Scanner, view: View) -> Row:
     """Return a chart for each tag, or for each column with a series for each device."""
+    if view.fit:
+        view = _fitted(table, view)
     span_ms = view.end - view.start
     interval_ms = next(each for each in _INTERVALS_MS if span_ms <= each * INTERVALS_MAX)
     has_devices = table.grouping(view) not in (None, *view.column)
     is_mixed = has_devices and not (view.tag or view.device)
     rows, charts = (_mixed if is_mixed else _held)(table, view, interval_ms)
-    return {"interval_ms": interval_ms, "rows": rows, "charts": charts}
+    for name, chart in zip(view.column, charts, strict=False):
+        if table.types.get(name) == pa.float32():
+            chart[:] = map(_in_single_precision, chart)
+    return {"start_ms": view.start, "interval_ms": interval_ms, "rows": rows, "charts": charts}
+
+
+def _fitted(table: Scanner, view: View) -> View:
+    """Begin at the first reading of new series, which would otherwise be drawn on the border."""
+    conditions = [selection_of(table, view).condition]
+    last_part = replace(view, start=view.end - math.ceil((view.end - view.start) * FITTED_SHARE))
+    for earlier in _earlier_ranges(table, last_part):
+        if table.run(f"FROM {table.rows(*earlier, [], conditions)} LIMIT 1"):
+            return view
+    rows = table.rows(*last_part.range_us, [], conditions)
+    first_us = table.run(f"SELECT min(micros) AS first FROM {rows}")["first"][0].as_py()
+    return view if first_us is None else replace(view, start=first_us // 1_000)
+
+
+def _in_single_precision(series: Row) -> Row:
+    """Remove the digits that a float gains as a double, as in 21.299999237060547."""
+
+    def shortest(number: float) -> float:
+        return float(str(np.float32(number)))
+
+    figures = {name: list(map(shortest, series[name])) for name in ("min", "mean", "max")}
+    readings = [(time_ms, shortest(number)) for time_ms, number in series.get("readings", ())]
+    return series | figures | {"readings": readings}
 
 
 def _held(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list[Row]]]:
@@ -86,12 +118,13 @@ def _read_ahead(parts: Iterator[pa.Table]) -> Iterator[pa.Table]:
 def _columns(selection: ViewSelection) -> list[str]:
     columns = [f"{each.condition} AS s{at}" for at, each in enumerate(selection.sources)]
     columns += (f"{number} AS v{at}" for at, number in enumerate(selection.numbers))
-    return [*columns, f"{selection.state} AS state"] if selection.state else columns
+    columns += (f"{state} AS text{at}" for at, state in enumerate(selection.states) if state)
+    return columns
 
 
 def _rows_of(source: int, rows: pa.Table) -> pa.Table:
     """Return the times and values of one source."""
-    names = [name for name in rows.column_names if name.startswith(("micros", "v", "state"))]
+    names = [name for name in rows.column_names if name.startswith(("micros", "v", "text"))]
     return rows.select(names).filter(rows[f"s{source}"])
 
 
@@ -101,7 +134,7 @@ def _add(series: HeldSeries, number: int, rows: pa.Table) -> bool:
     if rows[name].null_count:
         rows = rows.filter(rows[name].is_valid())
     if len(rows):
-        texts = rows["state"] if "state" in rows.column_names else None
+        texts = rows[f"text{number}"] if f"text{number}" in rows.column_names else None
         series.add(rows["micros"].to_numpy(), rows[name].to_numpy(), texts)
     return len(rows) > 0
 
@@ -113,7 +146,8 @@ def _add_earlier_readings(
     sources = ", ".join(f"s{at}" for at in range(len(selection.sources)))
     for number, sql in enumerate(selection.numbers):
         lacking = [key for key in series if key.number == number]
-        names = ["micros", "position", f"v{number}", *(["state"] if selection.state else [])]
+        names = ["micros", "position", f"v{number}"]
+        names += [f"text{number}"] if selection.states[number] else []
         last = ", ".join(f"arg_max_null({it}, (micros, position)) AS {it}" for it in names)
         for start, end in _earlier_ranges(table, view):
             if not (lacking := [key for key in lacking if series[key].carried_since < end]):
@@ -152,7 +186,8 @@ def _mixed(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list
     One device's reading does not replace another's. A column is therefore held only if a single
     device has it, and otherwise has the plain mean of its values.
     """
-    numbers = selection_of(table, view).numbers
+    selection = selection_of(table, view)
+    numbers = [f"CAST({table.numbers[name]} AS DOUBLE)" for name in view.column]
     selected = []
     results = [f"micros // {interval_ms * 1_000} AS slot", "count(*) AS rows"]
     for at, number in enumerate(numbers):
@@ -164,7 +199,8 @@ def _mixed(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list
     charts = []
     for at, (name, number) in enumerate(zip(view.column, numbers, strict=True)):
         if (device := _only_device(table, view, number)) is None:
-            charts.append([_plain_series(found, at, interval_ms)])
+            series = _plain_series(found, at, interval_ms)
+            charts.append([_as_states(series) if selection.states[at] else series])
         else:
             charts += _held(table, replace(view, column=(name,), device=(device,)), interval_ms)[1]
     return pc.sum(found["rows"]).as_py() or 0, charts
@@ -189,3 +225,18 @@ def _plain_series(found: pa.Table, at: int, interval_ms: int) -> Row:
         "max": rows[f"max{at}"].to_pylist(),
         "count": rows[f"count{at}"].to_pylist(),
     }
+
+
+def _as_states(series: Row) -> Row:
+    """Convert the means of booleans into the share of each state among an interval's values."""
+    means = np.array(series["mean"])
+    states = [
+        {
+            "text": text,
+            "count": round(float(shares @ series["count"])),
+            "times_ms": series["times_ms"],
+            "shares": shares.tolist(),
+        }
+        for text, shares in (("true", means), ("false", 1 - means))
+    ]
+    return {name: [] for name in series} | {"states": [each for each in states if each["count"]]}

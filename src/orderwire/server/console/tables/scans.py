@@ -15,6 +15,7 @@ from orderwire.pipeline.storage.reader.spelling import literal, quoted
 from orderwire.pipeline.storage.reader.versions import microseconds
 from orderwire.server.console.tables.schema import (
     chosen,
+    column_types,
     device_columns,
     live_conditions,
     numeric_columns,
@@ -50,6 +51,7 @@ class Scanner:
         self.reading = reading
         schema = reading.schema(name)
         self.numbers = numeric_columns(schema)
+        self.types = column_types(schema)
         self.groupings = device_columns(schema)
         self.has_tags = is_tag_table(schema.names)
         self.times = time_columns(schema)

@@ -94,6 +94,11 @@ def numeric_columns(schema: pa.Schema) -> dict[str, str]:
     }
 
 
+def column_types(schema: pa.Schema) -> dict[str, pa.DataType]:
+    """Return the type of each column, by its path."""
+    return {path_of(steps): kind for steps, kind in _leaves(schema)}
+
+
 def device_columns(schema: pa.Schema) -> dict[str, str]:
     """Return the SQL of each column that may name a device, as text. The default comes first."""
     found = {

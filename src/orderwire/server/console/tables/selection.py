@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
+import pyarrow as pa
 from msgspec.structs import replace
 
 from orderwire.base import LocalProtocolError
@@ -15,6 +16,8 @@ from orderwire.server.console.tables.view import TEXT_CHARACTERS_MAX, View
 
 _IS_GOOD = "coalesce(t.\"quality\", 'replayed') = 'replayed'"
 """A replayed value has a time only if its payload has one, and was valid at that time."""
+_NAN = "CAST('NaN' AS DOUBLE)"
+_IS_STATE = "(t.\"number\" IS NULL OR lower(trim(t.\"text\")) IN ('true', 'false')) IS TRUE"
 _SPARKPLUG = re.compile(r"((?:.*/)?spBv1\.0/[^/]+)/([ND])(?:BIRTH|DATA)/([^/]+)(/[^/]+)?")
 
 
@@ -32,8 +35,8 @@ class ViewSelection(NamedTuple):
     sources: list[ViewSource]
     numbers: list[str]
     """Doubles. Null marks a row that is not a reading, and NaN a reading without a value."""
-    state: str | None
-    """The text of a good reading without a number."""
+    states: list[str | None]
+    """For each of the numbers, the text of a good reading that is a boolean or no number."""
     stored: list[tuple[str, str]]
     """The name and the SQL of the columns that a download has."""
 
@@ -85,11 +88,11 @@ def _tags(table: Scanner, view: View) -> ViewSelection:
         sources.append(ViewSource(f"({condition})", replace(view, topic=(topic,), tag=(tag,))))
         all_deaths += deaths
     is_valid = f"{_IS_GOOD} AND NOT {_has_topic(all_deaths)}"
-    number = f"coalesce(CASE WHEN {is_valid} THEN t.\"number\" END, CAST('NaN' AS DOUBLE))"
+    number = f'CASE WHEN {is_valid} AND NOT {_IS_STATE} THEN t."number" ELSE {_NAN} END'
     text = f'left(t."text", {TEXT_CHARACTERS_MAX})'
-    state = f'CASE WHEN {is_valid} AND t."number" IS NULL THEN {text} END'
+    state = f"CASE WHEN {is_valid} AND {_IS_STATE} THEN {text} END"
     return ViewSelection(
-        sources, [number], state, [(name, f't."{name}"') for name in READING.fields]
+        sources, [number], [state], [(name, f't."{name}"') for name in READING.fields]
     )
 
 
@@ -109,7 +112,15 @@ def _columns(table: Scanner, view: View) -> ViewSelection:
     stored = [
         (name, chosen(table.numbers, name, table.name, "numeric column")) for name in view.column
     ]
-    numbers = [f"CAST({sql} AS DOUBLE)" for _, sql in stored]
+    numbers = []
+    states: list[str | None] = []
+    for name, sql in stored:
+        if pa.types.is_boolean(table.types[name]):
+            numbers.append(f"CASE WHEN {sql} IS NOT NULL THEN {_NAN} END")
+            states.append(f"CAST({sql} AS VARCHAR)")
+        else:
+            numbers.append(f"CAST({sql} AS DOUBLE)")
+            states.append(None)
     if by is not None and by not in view.column:
         stored.insert(0, (by, table.groupings[by]))
-    return ViewSelection(sources, numbers, state=None, stored=stored)
+    return ViewSelection(sources, numbers, states, stored)

@@ -38,6 +38,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     start: _Time = 0
     end: _Time = TIME_MS_MAX
     """Milliseconds since 1970. The end is exclusive."""
+    fit: bool = False
+    """Whether the charts begin at the first reading, if that is close to the end."""
     q: _Device = ""
     """Text that the listed devices or tags must contain, in any case."""
     page: Annotated[int, msgspec.Meta(ge=0)] = 0
