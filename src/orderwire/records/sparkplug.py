@@ -4,6 +4,8 @@ from enum import StrEnum
 
 ORDER_HEADER = "sparkplug-order"
 """Name of the header that holds a `SparkplugOrder`. Data that arrives in order has none."""
+SKIPPED_HEADER = "sparkplug-skipped"
+"""Name of the header with the count of numbers that are missing before a message, or `unknown`."""
 MODULUS = 256
 """An edge node numbers its messages and those of its devices from 0 to 255, across their topics."""
 NEAR = 32

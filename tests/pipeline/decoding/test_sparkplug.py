@@ -13,6 +13,8 @@ import pyarrow as pa
 import pyarrow.dataset as ds
 import pytest
 from lake_harness.memory_client import MemoryClient
+from lake_harness.reference_plant import Row
+from lake_harness.tag_rows import records_of, row_maker, rows_by_offset
 from msgspec.structs import replace
 from registry_harness.sparkplug import (
     BOOLEAN,
@@ -33,8 +35,7 @@ from registry_harness.sparkplug_sessions import REORDERINGS, delayed, sessions, 
 from orderwire.base.names import topic_name
 from orderwire.pipeline.decoding.formats.sparkplug.births import arrival
 from orderwire.pipeline.decoding.formats.sparkplug.format import Sparkplug
-from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows
-from orderwire.pipeline.decoding.formats.sparkplug.store import FOLDER, read_lifecycle
+from orderwire.pipeline.decoding.formats.sparkplug.store import FOLDER, history_file
 from orderwire.pipeline.decoding.kinds import EMPTY
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.errors import LakeError
@@ -278,6 +279,27 @@ def test_a_will_may_overtake_data_but_ends_a_session_without_a_birth(plant):
     assert (rows, list(reasons)) == ([("D0",)] * 8, [8, 9])
 
 
+@pytest.mark.parametrize(
+    ("datatype", "packed", "value", "is_kept"),
+    [
+        (32, b"\x0c\0\0\0\x34\xd0", [0, 0, 1, 1, 0, 1, 0, 0, 1, 1, 0, 1], False),
+        (32, b"\x0c\0\0\0\x2c\x0b", [0, 0, 1, 1, 0, 1, 0, 0, 1, 1, 0, 1], True),
+        (32, b"\x03\0\0\0\x01", [1, 0, 0], True),
+        (32, b"\x08\0\0\0\x01", [0] * 7 + [1], True),
+        (33, b"414243\x0068656c6c6f\0", ["ABC", "hello"], True),
+        (33, b"2024\x002025\x002026\0", ["2024", "2025", "2026"], True),
+        (33, b"a4c138f0e1d2\0", ["a4c138f0e1d2"], True),
+        (33, b"ABC\0hello\0", ["ABC", "hello"], False),
+    ],
+)
+def test_an_array_that_may_be_tahus_keeps_its_bytes(plant, datatype, packed, value, is_kept):
+    plant.publish("NBIRTH", sent := metric("a", 1, datatype, packed, BYTES))
+    [(text, kept)], _ = plant.decode("NBIRTH", "json_value", "bytes_value")
+    assert (json.loads(text), kept) == (value, packed if is_kept else None)
+    records = records_of([("spBv1.0/hall/NBIRTH/edge", payload(sent))])
+    assert rows_by_offset(row_maker(records), [records]) == {0: [Row("a", None, text, bytes=kept)]}
+
+
 @pytest.mark.parametrize("saved_without_types", [False, True])
 def test_a_template_parameter_takes_its_type_from_the_birth(plant, saved_without_types):
     def motor(name, alias, more, **parameters):
@@ -368,7 +390,7 @@ def test_records_without_metrics_are_rows_too(plant):
 
 
 def test_another_topic_gives_dead_letters(plant):
-    expand = MetricRows(read_lifecycle(plant.client, plant.folder, "orders"))
+    expand = Sparkplug.read_contexts(plant.client, plant.folder, ["orders"], ())["orders"]
     assert "the topic is not spBv1.0/" in expand(pa.record_batch({"value": [b"1"]})).reasons[0]
 
 
@@ -398,7 +420,7 @@ def test_a_latin1_birth_that_was_saved_as_unreadable_is_read_again(plant):
     plant.publish("NBIRTH", metric(b"\xb0C", 1, INT32, 5), time_ms=1, sent_ms=AT_MS)
     plant.publish("NDATA", metric(alias=1, value=7), time_ms=2)
     plant.decode("NDATA")
-    [file] = (plant.folder / FOLDER).iterdir()
+    file = history_file(plant.folder, topic_name("spBv1.0/Hall 1/NBIRTH/edge"))
     saved = {key: json.loads(file.read_bytes())[key] for key in ("version", "topic_id", "ends")}
     file.write_text(json.dumps(saved | {"events": [[[1_000_000, 0, 0], None, ""]], "metrics": {}}))
     assert plant.decode("NDATA", "name", "long_value") == ([("°C", 7)], {})

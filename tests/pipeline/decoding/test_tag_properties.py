@@ -17,6 +17,8 @@ KEYS = (
     ("n", "bn", "v", "bv", "t", "bt", "s", "vs", "bu", "u", "bver"),
     ("Messages", "Payload", "DataSetWriterId", "Value", "Status", "SourceTimestamp", "Timestamp"),
     ("NodeId", "EndpointUrl", "Value", "UaType", "StatusCode", "Status", "Timestamp"),
+    ("a", "time", "Time", "ts", "date", "params", "last_seen"),
+    ("a", "model", "id", "channel", "device_id", "time"),
 )
 LEAVES = (
     *("0", "-0", "1.50", "1e3", "1e400", "1e-320", "9007199254740993", "NaN", "true", "null"),
@@ -33,12 +35,19 @@ LEAVES = (
     ),
     *('"2026-03-02T08:00:00.1234567Z"', r'"2026\/03\/02 08:00"', '"2025-10-26 02:30:00"', "20000"),
     *('"2026-02-30T08:00:00"', '" 1772438400 "', '"1970-01-01T00:00:09"', "1772438400123456789"),
+    *('"2026-03-02 09:59:00"', '"2026-03-02T09:00:00"', '"2026-03-02T08:20:00"', '"2026-03-02"'),
 )
 OPTIONS = (
     {},
+    {"time_field": ("Time", "received_at")},
     {"decimal_comma": True, "charset": "cp1252", "tag_list": ("name=a,value=b.a,time=Time",)},
-    {"epoch_unit": {"Time": "d"}, "tag_list": ("path=a,name=a,value=b,quality=b",)},
+    {
+        "time_field": ("Time",),
+        "epoch_unit": {"Time": "d"},
+        "tag_list": ("path=a,name=a,value=b,quality=b",),
+    },
 )
+HEADERS = ({}, {"mqtt-queued": b"1"}, {"mqtt-replayed": b"1"})
 
 
 def document(random, keys, depth):
@@ -66,15 +75,15 @@ def traffic(random):
     messages = [each[:2] for each in reference_plant.messages(50, 2, random.random(), start)]
     for _ in range(400):
         payload = document(random, random.choice([KEYS[0], *KEYS]), random.randint(1, 3))
-        messages.append((f"odd/{random.randrange(9)}", payload.encode()))
+        messages.append((f"odd/{random.choice(['a', '0', 'events'])}", payload.encode()))
     return messages + [("damaged", damaged(random, payload)) for _, payload in messages[:250]]
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(12))
 def test_other_messages_their_order_and_the_batching_change_no_rows(seed, monkeypatch):
     random, options = Random(seed), reference_plant.SETTINGS | OPTIONS[seed % len(OPTIONS)]
     messages = traffic(random)
-    records = records_of(messages)
+    records = records_of(messages, HEADERS[seed // len(OPTIONS)] or None)
     with monkeypatch.context() as patch:
         patch.setattr(TagBulkReader, "read", lambda *_: None)
         expected = rows_by_offset(row_maker(records, **options), [records])

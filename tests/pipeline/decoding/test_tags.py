@@ -39,9 +39,11 @@ def numbers(payload, **options):
 
 def test_the_reference_plant_has_its_published_values():
     messages = list(reference_plant.messages(rounds=2, start=AT))
-    records = records_of(messages)
+    records = records_of(messages, recorded=AT + timedelta(seconds=2))
     found = rows_by_offset(row_maker(records, **reference_plant.SETTINGS), [records])
     assert list(found.values()) == [each.rows for each in messages]
+    (table,) = row_maker(records, **reference_plant.SETTINGS).decode(records)
+    assert table["topic"].to_pylist() == [each.stored_topic for each in messages for _ in each.rows]
     assert len({each.topic for each in messages}) == 2_000
 
 

@@ -24,7 +24,7 @@ from orderwire.pipeline.decoding.options import PayloadOptions
 from orderwire.pipeline.decoding.plan import Decoding
 from orderwire.pipeline.decoding.records import RECORD
 from orderwire.pipeline.decoding.rows import RowMaker
-from orderwire.pipeline.decoding.time_fields import MISSING, read_time, read_times
+from orderwire.pipeline.decoding.time_fields import MISSING, parse_time, parse_times
 from orderwire.pipeline.errors import OptionError
 from orderwire.records.schemas import Schema
 
@@ -263,8 +263,8 @@ def test_arrow_reads_times_by_the_rules_for_a_single_one(zone):
     for _ in range(100):  # Arrow refuses a whole array for one impossible date
         texts = [random_time(rng) for _ in range(20)]
         recorded = [1_729_987_200_000_000 + rng.randrange(10**10) for _ in texts]
-        times = read_times(pa.array(texts), zone, "", np.array(recorded)).tolist()
+        times = parse_times(pa.array(texts), zone).chosen(np.array(recorded)).tolist()
         for text, at, time in zip(texts, recorded, times, strict=True):
-            assert time == read_time(text, zone, "", at), text
+            assert time == parse_time(text, zone).chosen(at), text
         read += times
     assert 100 < read.count(MISSING) < 1_000

@@ -60,7 +60,8 @@ def test_every_shape_reaches_the_table_under_its_publishers_topic(site):
     expected = defaultdict(list)
     for each in reference_plant.messages(topics=40):
         site.publish(each.topic, each.payload)
-        expected[each.topic] += [(row.tag, row.number, row.text, row.bytes) for row in each.rows]
+        rows = [(row.tag, row.number, row.text, row.bytes) for row in each.rows]
+        expected[each.stored_topic] += rows
     heat = Schema("demo/msg/Heat", "cdr", "ros2msg", b"float64 celsius\n")
     site.publish("arm", b"\0\1\0\0" + struct.pack("<d", 4), heat)
     expected["arm"] = [("celsius", 4, None, None)]
@@ -83,8 +84,7 @@ def test_births_are_read_only_once_there_is_sparkplug(site, monkeypatch):
     assert site.ingest(retry_dead_letters=True) == (0, 1)
     assert site.rows("tag", "number") == {
         "boiler": [("value", 70), ("value", 71)],
-        "spBv1.0/hall/NBIRTH/edge": [("Heat", 180)],
-        "spBv1.0/hall/NDATA/edge": [("Heat", 203)],
+        "spBv1.0/hall/NDATA/edge": [("Heat", 180), ("Heat", 203)],
     }
     (reason,) = site.lake.read_arrow("t_dead_letters")["reason"].to_pylist()
     assert "request a rebirth" in reason

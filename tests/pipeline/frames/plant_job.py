@@ -10,7 +10,7 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pyspark
 from lake_harness import delta_spark
-from lake_harness.reference_plant import SETTINGS
+from lake_harness.reference_plant import NAMED_TIME
 from maven import delta_jars
 
 from orderwire.pipeline import SessionSettings, gaps, spark_session
@@ -24,7 +24,7 @@ def stream(spark, servers, folder, readings):
         spark.readStream.format("orderwire")
         .option("kafka.bootstrap.servers", servers)
         .options(topics="#", decode="tags")
-        .options(timeField=",".join(SETTINGS["time_field"]), timeZone=SETTINGS["time_zone"])
+        .options(timeField=",".join(NAMED_TIME["time_field"]), timeZone=NAMED_TIME["time_zone"])
         .load()
     )
     writer = rows.writeStream.format("delta").trigger(processingTime="1 second")

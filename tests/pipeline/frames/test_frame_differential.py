@@ -119,7 +119,7 @@ def test_the_reference_plant(servers, site, publish, load, tmp_path, monkeypatch
     messages = list(reference_plant.messages(topics=100))
     for each in messages:
         publish(f"{site}/{each.topic}", each.payload, within=site)
-    settings = reference_plant.SETTINGS
+    settings = reference_plant.NAMED_TIME
     stored, letters = ingested(servers, tmp_path, f"{site}/#", payload_format=decode, **settings)
     options = {"timeField": ",".join(settings["time_field"]), "timeZone": settings["time_zone"]}
     rows = load(f"{site}/#", decode=decode, **options).trigger()

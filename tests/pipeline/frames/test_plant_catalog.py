@@ -80,7 +80,7 @@ def test_each_reading_arrives_once_and_gaps_finds_deleted_rows(tmp_path, version
 
     began = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=3)
     messages = list(reference_plant.messages(start=began))
-    published = Counter((each.topic, row) for each in messages for row in each.rows)
+    published = Counter((each.stored_topic, row) for each in messages for row in each.rows)
     third, last = len(messages) // 3, len(messages) - 1
     deleted = (
         f"_offset in (0, {last}) or topic = 'plant/meter10' "

@@ -22,7 +22,7 @@ def test_a_frame_has_a_row_per_reading(site, publish, load, monkeypatch, is_shar
     rows = frame.read().to_pylist()
     assert sorted((r["topic"], r["tag"], r["number"]) for r in rows if not r["_error"]) == [
         (f"{site}/Living room", "heat", 21.5),
-        (f"{site}/spBv1.0/hall/NBIRTH/edge", "a", 0),
+        (f"{site}/spBv1.0/hall/NDATA/edge", "a", 0),
         (f"{site}/spBv1.0/hall/NDATA/edge", "a", 5),
     ]
     assert [row["_raw"] for row in rows if row["_error"]] == [by_alias]

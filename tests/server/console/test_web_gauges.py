@@ -127,6 +127,20 @@ def test_every_number_of_a_tag_table_can_be_a_gauge(broker, site):
         assert exporter.read() == expected
 
 
+def test_a_path_has_a_series_for_each_sensor_that_shares_a_topic(broker, site, tmp_path):
+    def event(number, celsius):
+        return json.dumps({"model": "Nexus-TH", "id": number, "celsius": celsius})
+
+    file, series = tmp_path / "gauges.json", f"{site} celsius {{{{id={{}},model=Nexus-TH}}}}".format
+    send(broker, site, event(1, 20), event(2, -18), event(1, 21))
+    with exporting(broker, f"{site}=celsius", file=file) as exporter:
+        assert exporter.read() == {series(1): 21, series(2): -18}
+    with exporting(broker, f"{site}=celsius", file=file) as exporter:
+        assert exporter.metric("value") == {series(1): 21, series(2): -18}
+        send(broker, site, None, event(2, -17))
+        assert exporter.read() == {series(2): -17}
+
+
 def test_a_further_list_gives_its_newest_reading_and_keeps_its_paths(broker, site):
     listed = [{"k": "a=b", "x": 2, "at": 1_700_000_009}, {"k": "a=b", "x": 1, "at": 1_700_000_000}]
     send(broker, site, json.dumps(listed))

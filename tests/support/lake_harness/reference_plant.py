@@ -1,13 +1,14 @@
 """The reference plant: 2,000 MQTT topics with every payload shape, and the rows that each means.
 
 The payloads follow each system's documentation, with invented values. The rows are written out by
-each device, without the decoder, for `SETTINGS`.
+each device, without the decoder. They are what the device meant.
 """
 
 import json
+import re
 import time
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from itertools import count, cycle
 from random import Random
 from typing import NamedTuple
@@ -15,8 +16,10 @@ from zoneinfo import ZoneInfo
 
 from registry_harness import sparkplug
 
-SETTINGS = {"time_field": ("Time", "received_at"), "time_zone": "Europe/Berlin"}
-"""Those of the plant guide."""
+SETTINGS = {"time_zone": "Europe/Berlin"}
+"""What `init plant` writes on a machine in this zone."""
+NAMED_TIME = SETTINGS | {"time_field": ("Time",)}
+"""For rounds that are over five minutes old, whose records cannot confirm Tasmota's local time."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -36,6 +39,11 @@ class Message(NamedTuple):
     qos: int
     retain: bool
     rows: list[Row]
+
+    @property
+    def stored_topic(self):
+        """The topic of its rows. A Sparkplug metric has one, also for the value in its birth."""
+        return re.sub(r"^(spBv1\.0/[^/]+/[ND])BIRTH/", r"\1DATA/", self.topic)
 
 
 class _Turn(NamedTuple):
@@ -99,6 +107,10 @@ def _iso(at):
     return at.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
+def _local(at, offset=""):
+    return at.astimezone(ZoneInfo(SETTINGS["time_zone"])).strftime(f"%Y-%m-%dT%H:%M:%S{offset}")
+
+
 def _rows(values, at=None):
     """Take numbers, booleans, nulls and words by their tags."""
     rows = []
@@ -124,9 +136,8 @@ def _zigbee2mqtt(turn):
 
 
 def _tasmota(turn):
-    local = turn.at.astimezone(ZoneInfo("Europe/Berlin")).strftime("%Y-%m-%dT%H:%M:%S")
     total, first, second = 140 + turn.round, turn.value(), turn.value()
-    payload = {"Time": local, "ENERGY": {"Total": total, "Power": [first, second]}}
+    payload = {"Time": _local(turn.at), "ENERGY": {"Total": total, "Power": [first, second]}}
     values = {"ENERGY.Total": total, "ENERGY.Power[0]": first, "ENERGY.Power[1]": second}
     yield f"tele/plug{turn.device}/SENSOR", payload, _rows(values, turn.at)
     yield _bare(f"stat/plug{turn.device}/POWER", ("ON", "OFF")[turn.round % 2])
@@ -140,8 +151,8 @@ def _shelly(turn):
     yield _bare(f"shellies/shelly1pm-{turn.device}/online", True)
     sent = turn.at.timestamp() + 0.25
     payload = {"method": "NotifyStatus", "params": {"ts": sent, "switch:0": {"apower": watts}}}
-    values = {"method": "NotifyStatus", "params.ts": sent, "params.switch:0.apower": watts}
-    yield f"shellyplus1pm-{turn.device}/events/rpc", payload, _rows(values)
+    values = {"method": "NotifyStatus", "params.switch:0.apower": watts}
+    yield f"shellyplus1pm-{turn.device}/events/rpc", payload, _rows(values, turn.before(-250))
 
 
 def _things_stack(turn):
@@ -172,9 +183,17 @@ def _esphome(turn):
 
 
 def _rtl_433(turn):
-    event = {"time": f"{turn.at:%Y-%m-%d %H:%M:%S}", "model": "Nexus-TH", "id": 71, "battery_ok": 1}
-    event["temperature_C"] = turn.value(-10, 30)
-    yield f"rtl_433/pi{turn.device}/events", event, _rows(event)
+    """It runs with `-M time:iso:tz`."""
+    for model, number, channel in ("Nexus-TH", 71, 1), ("Nexus-TH", 71, 2), ("LaCrosse-TX", 9, 1):
+        name = {"model": model, "id": number, "channel": channel}
+        state = {"battery_ok": 1, "temperature_C": turn.value(-20, 30)}
+        labels = f"{{channel={channel},id={number},model={model}}}"
+        rows = _rows({key + labels: value for key, value in state.items()}, turn.at)
+        yield (
+            f"rtl_433/pi{turn.device}/events",
+            {"time": _local(turn.at, "%z")} | name | state,
+            rows,
+        )
     yield _bare(f"rtl_433/pi{turn.device}/devices/Nexus-TH/1/71/humidity", turn.value())
 
 
@@ -194,12 +213,13 @@ def _opendtu(turn):
 
 def _chirpstack(turn):
     eui, moisture = f"a840{turn.device:012x}", turn.value()
-    flat = {"time": turn.at.isoformat(), "fCnt": turn.round, "data": "DPQA"}
-    payload = flat | {"deviceInfo": {"devEui": eui, "tags": {}}, "object": {"moisture": moisture}}
+    flat = {"fCnt": turn.round, "data": "DPQA"}
+    payload = {"time": turn.at.isoformat()} | flat
+    payload |= {"deviceInfo": {"devEui": eui, "tags": {}}, "object": {"moisture": moisture}}
     payload["rxInfo"] = [{"rssi": -97}, {"rssi": -110}]
     values = flat | {"deviceInfo.devEui": eui, "deviceInfo.tags": "{}", "object.moisture": moisture}
     values |= {"rxInfo[0].rssi": -97, "rxInfo[1].rssi": -110}
-    yield f"application/fields/device/{eui}/event/up", payload, _rows(values)
+    yield f"application/fields/device/{eui}/event/up", payload, _rows(values, turn.at)
 
 
 def _meter(turn):
@@ -207,6 +227,11 @@ def _meter(turn):
     rows = [Row("volts", float(volts), volts), Row("serial", float(serial), str(serial))]
     yield f"plant/meter{turn.device}", {"volts": volts, "serial": serial}, rows
     yield f"/plant//meter{turn.device}", f'"{volts}"', [Row("value", float(volts), volts)]
+    # A gateway forwards a reading of two hours ago, with its own offset and its uptime.
+    read = turn.before(7_200_000)
+    stated = read.astimezone(timezone(timedelta(hours=5, minutes=30))).isoformat()
+    values = {"kwh": 900 + turn.round, "ts": 86_400_000 + turn.round}
+    yield f"plant/remote{turn.device}", {"timestamp": stated} | values, _rows(values, read)
 
 
 def _kepware(turn):

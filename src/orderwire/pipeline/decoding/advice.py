@@ -58,6 +58,11 @@ _WARNINGS = {
         "record's time decided each repeated one; a skipped one has the offset from before the "
         "change"
     ),
+    NoteKind.MARKED_TIME: (
+        "{count} local times in {names} fit more than one instant, so their rows have the quality "
+        "ambiguous_time. Let the devices send an offset. If their clocks are right and in the zone "
+        "of --time-zone, name the fields with --time-field"
+    ),
 }
 NO_KEY = (
     "the event has no key. Give the source table a primary key, or set the connector's "

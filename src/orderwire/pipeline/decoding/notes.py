@@ -24,6 +24,8 @@ class NoteKind(Enum):
     """A row's time is unreadable or implausible."""
     UNSURE_TIME = auto()
     """A change of the clocks repeated or skipped a row's time."""
+    MARKED_TIME = auto()
+    """A local time has given a message's readings the quality `ambiguous_time`."""
     NUMBERS = auto()
     """An inferred text column has only numbers."""
     WORDS = auto()

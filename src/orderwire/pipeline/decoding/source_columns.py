@@ -104,10 +104,15 @@ def recorded_times(stamps_ns: pa.Array, timestamps_ms: pa.Array) -> np.ndarray:
 
 def has_replay_mark(records: pa.RecordBatch, marks: Sequence[bytes]) -> np.ndarray:
     """Return for each record whether it is a replayed value with one of these marks."""
+    return has_mark(records, replay_headers(), marks)
+
+
+def has_mark(records: pa.RecordBatch, names: Sequence[str], marks: Sequence[bytes]) -> np.ndarray:
+    """Return for each record whether one of these headers has one of these values."""
     is_marked = np.zeros(len(records), bool)
     if records["headers"].null_count == len(records):
         return is_marked
-    for name in replay_headers():
+    for name in names:
         rows, values = header_arrays(records, name)
         is_marked[rows.filter(pc.is_in(values, pa.array(marks))).to_numpy()] = True
     return is_marked

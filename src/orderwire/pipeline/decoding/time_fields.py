@@ -10,8 +10,9 @@ value as it was sent. Times are arrays of microseconds since 1970.
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from enum import IntEnum
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -22,6 +23,7 @@ from orderwire.base.parsing import UNREADABLE
 from orderwire.base.timestamps import (
     UNIT_BY_DIGITS,
     UNIX_NUMBER,
+    is_only_date,
     match_unix_number,
     offsets_us,
     parse_moment,
@@ -35,10 +37,22 @@ from orderwire.pipeline.decoding.kinds import (
     Notation,
     is_stored,
 )
+from orderwire.pipeline.decoding.local_times import to_utc
 from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark
 from orderwire.pipeline.decoding.text_values import normalized
 from orderwire.pipeline.decoding.values import UndecodableError, parse_leniently
 from orderwire.pipeline.log.arrays import as_mask
+
+
+class TimeForm(IntEnum):
+    """How a time is written."""
+
+    NUMBER = 0
+    WITH_OFFSET = 1
+    LOCAL = 2
+    DAY = 3
+    """A local date without a time of day."""
+
 
 MISSING = -1
 SECOND = 1_000_000
@@ -58,12 +72,41 @@ Zones = str | np.ndarray
 _MICROSECOND_DIGITS = 16
 _LOCAL = r"^[12]\d{3}-\d\d-\d\d[T ]\d\d:\d\d:[0-5]\d(\.\d+)?"
 _COMMON = {
-    "timestamp": _LOCAL + r"(Z|[+-]\d\d:?\d\d)$",
-    "timestamp_ntz": _LOCAL + "$",
+    TimeForm.WITH_OFFSET: ("timestamp", _LOCAL + r"(Z|[+-]\d\d:?\d\d)$"),
+    TimeForm.LOCAL: ("timestamp_ntz", _LOCAL + "$"),
 }
 """The spellings of ISO 8601 that Arrow reads, with and without an offset."""
 _TIME_CHARACTERS_MAX = 128
 _parse_json = msgspec.json.Decoder(float_hook=str).decode
+
+
+class WrittenTime(NamedTuple):
+    """The time in a text, or arrays for many texts. The methods work with both."""
+
+    first: Any
+    second: Any
+    """With the offsets from before and after a change of the clocks, or `MISSING`.
+
+    The second is later for a repeated local time, earlier for a skipped one, and otherwise equal.
+    """
+    form: Any
+
+    def chosen(self, recorded: Any) -> Any:
+        """Return the second occurrence if the record was made soon after it, or else the first."""
+        step = self.second - self.first
+        delay = recorded - self.second
+        return self.first + step * ((step > 0) & (delay >= -_SKEW_MAX) & (delay < step))
+
+    def is_ambiguous(self, recorded: Any, is_late: Any) -> Any:
+        """Return whether the record's time leaves two instants open.
+
+        It decides if it precedes the second occurrence. It also decides if it is close to the
+        chosen one, unless the message is known to have arrived late.
+        """
+        is_too_early = (recorded >= YEAR_2020) & (recorded < self.second - _SKEW_MAX)
+        is_close = abs(recorded - self.chosen(recorded)) <= _SKEW_MAX
+        is_settled = (is_too_early & (self.first < self.second)) | (is_close & (is_late == 0))
+        return (self.first != self.second) & (is_settled == 0)
 
 
 def has_time_fields(record: Kind) -> bool:
@@ -102,16 +145,19 @@ def stated_times(
         has_value = as_mask(pc.not_equal(texts, ""))
         rows = left[has_value]
         own = zone if zones is None else np.where(zones[rows] == "", zone, zones[rows])
-        times, is_unsure = _times(texts.filter(has_value), own, recorded[rows])
+        written = parse_times(texts.filter(has_value), own)
+        times = written.chosen(recorded[rows])
         is_usable = are_plausible(times, recorded[rows])
         chosen[rows[is_usable]] = times[is_usable]
         wrong_in[rows[~is_usable]] = index
-        _count(notes, Remark(NoteKind.UNSURE_TIME, name), is_unsure & is_usable)
+        count_note(
+            notes, Remark(NoteKind.UNSURE_TIME, name), (written.first != written.second) & is_usable
+        )
         left = left[chosen[left] == MISSING]
     for index, name in enumerate(notation.time_fields):
-        _count(notes, Remark(NoteKind.WRONG_TIME, name), wrong_in[left] == index)
+        count_note(notes, Remark(NoteKind.WRONG_TIME, name), wrong_in[left] == index)
     no_time = Remark(NoteKind.NO_TIME, " or ".join(notation.time_fields))
-    _count(notes, no_time, wrong_in[left] == MISSING)
+    count_note(notes, no_time, wrong_in[left] == MISSING)
     return chosen
 
 
@@ -127,37 +173,37 @@ def is_plausible(time: int, recorded: int) -> bool:
     return YEAR_2001 <= time < YEAR_2262 and (recorded < YEAR_2020 or time < recorded + _AHEAD_MAX)
 
 
-def read_times(texts: pa.Array, zones: Zones, unit: str, recorded: np.ndarray) -> np.ndarray:
-    """Return the time in each text, or `MISSING`. Without a `unit`, a number's size gives it."""
-    if not unit:
-        return _times(texts, zones, recorded)[0]
-    own = np.broadcast_to(zones, len(texts)).tolist()
-    rows = zip(texts.to_pylist(), own, recorded.tolist(), strict=True)
-    return np.array([read_time(text, zone, unit, at) for text, zone, at in rows], np.int64)
-
-
-def read_time(text: str, zone: str, unit: str, recorded: int) -> int:
-    """Like `read_times`, for one text."""
-    if len(text) > _TIME_CHARACTERS_MAX:
-        return MISSING
-    first, second = _occurrences(text.strip(), zone, unit)
-    return second if _is_second(first, second, recorded) else first
-
-
 @lru_cache(4_096)
-def _occurrences(text: str, zone: str, unit: str) -> tuple[int, int]:
-    """Return a time with the offsets from before and after a change of the clocks."""
+def parse_time(text: str, zone: str, unit: str = "") -> WrittenTime:
+    """Read the time in a text. Without a `unit`, a number's size gives it."""
+    text = text.strip() if len(text) <= _TIME_CHARACTERS_MAX else ""
     if (number := match_unix_number(text)) and (time := unix_number_us(number, unit)) is not None:
         time = min(time, YEAR_2262)
-        return time, time
-    time, is_local = _moment(text)
-    if not (is_local and zone and 0 < time < YEAR_2262):
-        return time, time
+        return WrittenTime(time, time, TimeForm.NUMBER)
+    time, form = _moment(text)
+    if not (form >= TimeForm.LOCAL and zone and 0 < time < YEAR_2262):
+        return WrittenTime(time, time, form)
     before, after = offsets_us(time, zone)
-    return time - before, time - after
+    return WrittenTime(time - before, time - after, form)
 
 
-def _count(notes: Notes, note: Remark, mask: np.ndarray) -> None:
+def parse_times(texts: pa.Array, zones: Zones, unit: str = "") -> WrittenTime:
+    """Like `parse_time`, for an array."""
+    if unit:
+        rows = zip(texts.to_pylist(), np.broadcast_to(zones, len(texts)).tolist(), strict=True)
+        parsed = [parse_time(text, zone, unit) for text, zone in rows]
+        return WrittenTime(*np.array(parsed, np.int64).reshape(-1, 3).T)
+    first, forms = _without_zone(texts)
+    second = first.copy()
+    is_local = (forms >= TimeForm.LOCAL) & (first > 0) & (first < YEAR_2262)
+    for zone in np.unique(zones).tolist():
+        if zone and (chosen := is_local & (zones == zone)).any():
+            first[chosen], second[chosen] = to_utc(first[chosen], zone)
+    return WrittenTime(first, second, forms)
+
+
+def count_note(notes: Notes, note: Remark, mask: np.ndarray) -> None:
+    """Count a note once for each row that a mask selects."""
     if mask.any():
         notes[note] += int(mask.sum())
 
@@ -228,31 +274,27 @@ def _sent(payload: bytes, path: Sequence[str], notation: Notation) -> str | None
     return None if path or value is None else str(value).encode(errors="replace").decode()
 
 
-def _times(texts: pa.Array, zones: Zones, recorded: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Read texts, and mark the local times that a change of the clocks has repeated or skipped."""
+def _without_zone(texts: pa.Array) -> tuple[np.ndarray, np.ndarray]:
+    """Return each text's time, taking a local one as UTC, and its `TimeForm`."""
     times = np.full(len(texts), MISSING, np.int64)
-    is_local = np.zeros(len(texts), bool)
+    forms = np.full(len(texts), TimeForm.NUMBER, np.int64)
     is_left = np.ones(len(texts), bool)
-    for name, pattern in _COMMON.items():
+    for form, (name, pattern) in _COMMON.items():
         if (is_common := as_mask(pc.match_substring_regex(texts, pattern))).any():
             common = pc.replace_substring_regex(texts.filter(is_common), r"(\.\d{6})\d+", r"\1")
             with suppress(pa.ArrowInvalid):  # such as 30 February
                 times[is_common] = common.cast(SCALARS[name]).cast(pa.int64())
-                is_local[is_common] = name == "timestamp_ntz"
+                forms[is_common] = form
                 is_left[is_common] = False
-    if is_left.any():
-        times[is_left] = _since_epoch(texts.filter(is_left))
-        is_left &= times == MISSING
+        if not is_left.any():
+            return times, forms
+    times[is_left] = _since_epoch(texts.filter(is_left))
+    is_left &= times == MISSING
     if is_left.any():
         others = texts.filter(is_left).dictionary_encode()
         read = np.array([_moment(each) for each in others.dictionary.to_pylist()], np.int64)
-        times[is_left], is_local[is_left] = read[others.indices.to_numpy()].T
-    is_unsure = np.zeros(len(texts), bool)
-    is_local &= (times > 0) & (times < YEAR_2262)
-    for zone in np.unique(zones).tolist():
-        if zone and (rows := is_local & (zones == zone)).any():
-            times[rows], is_unsure[rows] = _in_zone(times[rows], zone, recorded[rows])
-    return times, is_unsure
+        times[is_left], forms[is_left] = read[others.indices.to_numpy()].T
+    return times, forms
 
 
 def _since_epoch(texts: pa.Array) -> np.ndarray:
@@ -266,31 +308,11 @@ def _since_epoch(texts: pa.Array) -> np.ndarray:
     return microseconds.clip(max=YEAR_2262)
 
 
-def _moment(text: str) -> tuple[int, bool]:
-    """Read any other spelling of a time. Also return whether it is local."""
+def _moment(text: str) -> tuple[int, TimeForm]:
+    """Read any other spelling of a time."""
     try:
         value = parse_moment(text).value
     except ValueError:
-        return MISSING, False
-    return unix_us(value), not value.tzinfo
-
-
-def _in_zone(local: np.ndarray, zone: str, recorded: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Convert local times to UTC, and mark those that have two offsets.
-
-    They get the offset from before the change, unless the time is a repeated one and its record
-    was made shortly after its second occurrence.
-    """
-    minutes, inverse = np.unique(local // _MINUTE, return_inverse=True)
-    offsets = np.array([offsets_us(each * _MINUTE, zone) for each in minutes.tolist()], np.int64)
-    first, second = local - offsets[inverse].T
-    return np.where(_is_second(first, second, recorded), second, first), first != second
-
-
-def _is_second(first: Any, second: Any, recorded: Any) -> Any:
-    """Return whether a repeated local time is its second occurrence, given its record's time.
-
-    The arguments are times or arrays of them.
-    """
-    delay = recorded - second
-    return (second > first) & (delay >= -_SKEW_MAX) & (delay < second - first)
+        return MISSING, TimeForm.NUMBER
+    local = TimeForm.DAY if is_only_date(text) else TimeForm.LOCAL
+    return unix_us(value), TimeForm.WITH_OFFSET if value.tzinfo else local

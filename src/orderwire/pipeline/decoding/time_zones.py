@@ -6,7 +6,7 @@ from functools import lru_cache
 import numpy as np
 import pyarrow as pa
 
-from orderwire.base.timestamps import zone_named
+from orderwire.base.zones import zone_named
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.records.names import split_key, topic_name

@@ -158,8 +158,8 @@ class Match:
 
 
 def _field_of(tag: str) -> str:
-    """Return a tag's path without the indexes of arrays."""
-    return re.sub(r"\[\d+\]", "", tag)
+    """Return a tag's path without the indexes of arrays, and without its labels."""
+    return re.sub(r"\[\d+\]|\{.*=.*\}$", "", tag)
 
 
 def _hint(value: ErasedValue) -> str:

@@ -4,13 +4,13 @@ groups:
   - name: orderwire-devices
     rules:
       - alert: TooHot
-        expr: max by (topic) (orderwire_field_value{field=~"celsius|temperature|DS18B20.Temperature"}) > 90
+        expr: max by (topic, sensor) (orderwire_field_value{field=~"celsius|temperature|DS18B20.Temperature"}) > 90
         annotations:
-          summary: "{{ $labels.topic }} is at {{ $value }} °C."
+          summary: "{{ $labels.topic }}{{ $labels.sensor }} is at {{ $value }} °C."
       - alert: DeviceSilent
-        expr: min by (topic) (orderwire_field_age_seconds and on (instance) orderwire_field_readable == 1) > 600
+        expr: min by (topic, sensor) (orderwire_field_age_seconds and on (instance) orderwire_field_readable == 1) > 600
         annotations:
-          summary: "{{ $labels.topic }} has sent no value for 10 minutes."
+          summary: "{{ $labels.topic }}{{ $labels.sensor }} has sent no value for 10 minutes."
       - alert: DevicesUnwatched
         expr: absent(orderwire_field_readable == 1) or increase(orderwire_field_refused_values_total[1h]) > 0
         for: 5m

@@ -6,8 +6,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from orderwire.base.names import decode
 from orderwire.net.monitoring.families import Family, counter, gauge
 from orderwire.pipeline.decoding.formats.tags.paths import WHOLE
+from orderwire.pipeline.decoding.formats.tags.sensors import sensor_in
 from orderwire.records.bridged import SUPERSEDED, replay_mark
 from orderwire.server.console.gauges.selection import GaugeField, GaugeSelection, is_sparkplug
 from orderwire.server.console.gauges.sparkplug import (
@@ -16,7 +18,7 @@ from orderwire.server.console.gauges.sparkplug import (
     NodeTopic,
     series_topic,
 )
-from orderwire.server.console.gauges.state import GaugePass, GaugeReading, NodePlace
+from orderwire.server.console.gauges.state import SENSOR_MARK, GaugePass, GaugeReading, NodePlace
 from orderwire.server.console.numbers import number_at
 from orderwire.server.console.rows import DECODED_BYTES_MAX, Content, headers_of
 
@@ -43,13 +45,13 @@ class Latest:
         self.readings = {
             (each.topic, each.field): each
             for each in saved
-            if any(field.path == each.field for field in selection.fields(each.topic))
+            if any(field.path == _path_of(each.field) for field in selection.fields(each.topic))
             and self._admit(each.topic, each.field)
         }
         """By topic and field."""
         self.sessions = NodeSessions(dict(events or {}))
-        self._restored = frozenset(self.readings)
-        """The keys of the readings that came from the saved state."""
+        self._restored = frozenset((topic, _path_of(field)) for topic, field in self.readings)
+        """The topics and paths of the readings that came from the saved state."""
         self._refused = 0
         """The values that `series_max` has kept out."""
 
@@ -67,21 +69,28 @@ class Latest:
 
         They are decoded newest first, and only until each field has a number. The saved state
         already covers the offsets below `known_before`, but not for fields that are newly selected.
-        A field is first read as a path, and then looked up in the result of `tags_of`.
+        A field is first read as a path, and then looked up in the result of `tags_of`. If
+        sensors name themselves in the payloads, a path has a series for each, so all are decoded.
         """
         wanted = list(self._selection.fields(topic))
+        updated: set[str] = set()
         for record in reversed(records):
             if record.offset() < known_before:
                 wanted = [each for each in wanted if (topic, each.path) not in self._restored]
             if not wanted:
                 return
             if (payload := record.value()) is None:  # a cleared retained message
-                for field in wanted:
-                    self._remove(topic, field.path)
+                self._clear(topic, {each.path for each in wanted}, updated)
                 return
             if _may_have(payload, wanted) and _mark_of(record) != SUPERSEDED:
-                found = _by_path(content_of(record).parsed(), wanted)
+                found, labels = _by_path(topic, content_of(record), wanted)
                 left = [each for each in wanted if each not in found]
+                if labels:
+                    for field, value in found.items():
+                        if (name := field.path + SENSOR_MARK + labels) not in updated:
+                            updated.add(name)
+                            self._set(topic, name, value, record, current, None)
+                    found = {}
                 if tags_of and any(_may_have_tag(topic, payload, each) for each in left):
                     tags = tags_of(record)
                     found |= {each: tags[each.tag] for each in left if each.tag in tags}
@@ -109,6 +118,12 @@ class Latest:
         if len(self._series) < self._series_max:
             self._series.add(series)
         return series in self._series
+
+    def _clear(self, topic: str, paths: set[str], updated: set[str]) -> None:
+        """Remove the series of these paths, except those that later records have updated."""
+        for own, field in list(self.readings):
+            if own == topic and _path_of(field) in paths and field not in updated:
+                self._remove(topic, field)
 
     def _remove(self, topic: str, field: str) -> None:
         self.readings.pop((topic, field), None)
@@ -168,7 +183,10 @@ class Latest:
         values = []
         ages = []
         for reading, is_current in self.sessions.merged(list(self.readings.values())):
-            labels = {"topic": reading.topic, "field": reading.field}
+            path, _, sensor = reading.field.partition(SENSOR_MARK)
+            labels = {"topic": reading.topic, "field": path} | (
+                {"sensor": sensor} if sensor else {}
+            )
             ages.append((labels, (now_ms - reading.time_ms) / 1_000))
             if is_current:
                 values.append((labels, reading.value))
@@ -185,9 +203,19 @@ def _mark_of(record: Any) -> bytes | None:
     return replay_mark(dict(headers_of(record)))
 
 
-def _by_path(parsed: Any, fields: Iterable[GaugeField]) -> dict[GaugeField, float]:
+def _path_of(field: str) -> str:
+    return field.partition(SENSOR_MARK)[0]
+
+
+def _by_path(
+    topic: str, content: Content, fields: Iterable[GaugeField]
+) -> tuple[dict[GaugeField, float], str]:
+    """Return the numbers at the fields' paths, and the labels of a sensor that names itself."""
+    parsed = content.parsed()
     numbers = {each: number_at(parsed, each.steps) for each in fields if each.steps is not None}
-    return {field: number for field, number in numbers.items() if number is not None}
+    found = {field: number for field, number in numbers.items() if number is not None}
+    is_json = content.schema is None or content.schema.encoding == "json"
+    return found, sensor_in(decode(topic), parsed)[1] if found and is_json else ""
 
 
 def _may_have_tag(topic: str, payload: bytes, field: GaugeField) -> bool:

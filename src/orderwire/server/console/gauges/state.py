@@ -20,6 +20,7 @@ _LOG = logging.getLogger(__name__)
 
 AHEAD_MS_MAX = 300_000
 """A time that is further ahead of its reference does not count as later than a correct one."""
+SENSOR_MARK = "\0"
 _PACE_TOLERANCE = 0.25
 
 
@@ -41,6 +42,7 @@ class GaugeReading(msgspec.Struct, array_like=True, gc=False):
 
     topic: str
     field: str
+    """For a sensor that names itself, `SENSOR_MARK` and the labels of its tags follow."""
     value: float
     partition: int
     timestamp_ms: int

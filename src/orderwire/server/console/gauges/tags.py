@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from orderwire.base import NS_PER_MS
 from orderwire.base.extras import optional_imports
+from orderwire.base.names import decode
 from orderwire.pipeline.decoding.formats.tags.payloads import read_payload
-from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
+from orderwire.pipeline.decoding.formats.tags.readings import AMBIGUOUS_TIME, TagMessage
 from orderwire.pipeline.decoding.formats.tags.settings import TagList, TagSettings
 from orderwire.pipeline.decoding.values import UndecodableError
 from orderwire.pipeline.errors import PipelineError
@@ -79,13 +80,13 @@ class TagNumbers:
                     _LOG.warning("the gauges cannot read a message of %r: %s", topic, error)
                 self._has_warned = True
         if not message.readings:
-            message = read_payload(topic, record.value(), self._settings, recorded_us)
+            message = read_payload(decode(topic), record.value(), self._settings, recorded_us)
             future_us = recorded_us + AHEAD_MS_MAX * 1_000
             message.readings.sort(key=lambda it: ((at := it.time_us or 0) <= future_us, at))
         return {
             each.tag: each.number
             for each in message.readings
-            if each.number is not None and each.quality is None
+            if each.number is not None and each.quality in (None, AMBIGUOUS_TIME)
         }
 
     def place(self, record: Any, current: GaugePass) -> NodePlace:

@@ -6,13 +6,16 @@ birth ends with its death or with the node's next birth. A node's death ends onl
 the same `bdSeq`, because the will of an old connection can arrive after the new birth.
 
 If no birth is in effect, `Lifecycle.birth_of` returns a `Birth` without metrics, whose `problem`
-explains why. This module cannot notice a birth that never reached the log and followed no death.
-The previous birth then stays in effect.
+explains why.
+
+A birth may also have been lost in a gap of the node's `seq`. After a gap, an alias counts if the
+next birth confirms it. Until that arrives, it counts only if the gap lacks no NBIRTH's number: the
+specification lets a node change its metrics only with a new session.
 """
 
 import hashlib
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -23,13 +26,23 @@ from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.pipeline.decoding.formats.sparkplug.order import WINDOW_NS, Arrival, precedes
 from orderwire.pipeline.decoding.formats.sparkplug.payloads import parse
 from orderwire.pipeline.decoding.values import UndecodableError
+from orderwire.records.bridged import is_retained
 from orderwire.records.records import HEADER, correction_of, decode_header
-from orderwire.records.sparkplug import MODULUS, NEAR, ORDER_HEADER, REORDER_S, SparkplugOrder
+from orderwire.records.sparkplug import (
+    MODULUS,
+    NEAR,
+    ORDER_HEADER,
+    REORDER_S,
+    SKIPPED_HEADER,
+    SparkplugOrder,
+)
 
 NAMESPACE = "spBv1.0"
 LIFECYCLE = ("NBIRTH", "NDEATH", "DBIRTH", "DDEATH")
 _MESSAGE_TYPES = (*LIFECYCLE, "NDATA", "DDATA", "NCMD", "DCMD")
 
+UNCOUNTED = -1
+"""The `skipped` of a message before which the bridge did not know the node's `seq`."""
 _AT = attrgetter("at")
 
 
@@ -100,6 +113,18 @@ class NodeEvent(msgspec.Struct, frozen=True, array_like=True):
     seq: int | None = None
     order: str | None = None
     """The bridge's `SparkplugOrder`."""
+    skipped: int = 0
+    """How many numbers were missing before it when it arrived, or `UNCOUNTED`."""
+    is_retained: bool = False
+
+
+class SeqGap(NamedTuple):
+    """Messages of a node that never arrived."""
+
+    at: Arrival
+    """Of the message that followed them."""
+    may_hide_session: bool
+    """Whether one of them can have been an NBIRTH."""
 
 
 def event_at(
@@ -108,9 +133,10 @@ def event_at(
     """Return what places a record among the messages of its node."""
     seq = payload.seq % MODULUS if payload.HasField("seq") else None
     order = (headers.get(ORDER_HEADER) or b"").decode(errors="replace") or None
-    return NodeEvent(
-        arrival(headers.get(HEADER), timestamp_ms, payload.timestamp), None, "", seq, order
-    )
+    at = arrival(headers.get(HEADER), timestamp_ms, payload.timestamp)
+    count = (headers.get(SKIPPED_HEADER) or b"0")[:3]
+    skipped = int(count) if count.isdigit() else UNCOUNTED
+    return NodeEvent(at, None, "", seq, order, skipped, is_retained(headers))
 
 
 class BirthHistory(msgspec.Struct):
@@ -128,9 +154,11 @@ class BirthHistory(msgspec.Struct):
     """False if release 0.4.0 saved it, to which a birth with such text was unreadable."""
     reads_parameters: bool = False
     """False if release 0.5.0 or earlier saved it, without the types of template parameters."""
+    last_seq: int | None = None
+    """For a topic of data, whose events are only those that `seq_gaps` needs."""
 
-    def event_of(self, value: bytes, headers: Iterable[Any], timestamp_ms: int) -> NodeEvent:
-        """Describe a record, and add its metrics."""
+    def event_of(self, value: bytes, headers: Any, timestamp_ms: int) -> NodeEvent:
+        """Describe a record, and add its metrics. Its headers are pairs or a mapping."""
         named = dict(headers)
         try:
             payload, _ = parse(value)
@@ -196,6 +224,27 @@ class Birth:
     templates: dict[str, MetricDefinition] = field(default_factory=dict)
     """The template definitions of the node's birth."""
 
+    def define(self, metrics: Iterable[MetricDefinition]) -> None:
+        """Add the metrics of a birth message."""
+        for each in metrics:
+            if each.is_definition:
+                continue
+            self.by_name[each.name] = each
+            if each.alias is not None:
+                key = each.template, each.alias
+                self.by_alias[key] = None if key in self.by_alias else each
+
+    def keep_aliases_of(self, later: Iterable[MetricDefinition]) -> None:
+        """Forget the aliases that a later birth does not give to the same metrics."""
+        confirmed = {(each.name, each.alias, each.datatype) for each in later}
+        for key, each in self.by_alias.items():
+            if each and (each.name, each.alias, each.datatype) not in confirmed:
+                self.by_alias[key] = None
+        self.problem = (
+            "a birth may be among the node's lost messages; request a rebirth from the node, and "
+            "then pass --retry-dead-letters"
+        )
+
     def parameter_types(self, instance: MetricDefinition | None, reference: str) -> dict[str, int]:
         """Return the data types of a template instance's parameters."""
         template = self.templates.get(reference or (instance.reference if instance else ""))
@@ -210,8 +259,13 @@ class Lifecycle:
     origin: TopicLevels
     histories: dict[str, BirthHistory]
     """By message type."""
-    _latest: tuple[NodeEvent, Birth] | None = None
+    gaps: Sequence[SeqGap] = ()
+    """Those of the node, in order."""
+    _latest: tuple[tuple[NodeEvent, str | None], Birth] | None = None
     """The birth that was last looked up, kept because consecutive records mostly share one."""
+
+    def __post_init__(self) -> None:
+        self._hiding_gaps = [each for each in self.gaps if each.may_hide_session]
 
     def birth_of(self, record: NodeEvent) -> Birth:
         """Return the birth that was in effect when a record was sent."""
@@ -236,20 +290,27 @@ class Lifecycle:
         node = nodes.events[sessions - 1] if sessions else None
         if not is_command and (end := self._end(count - 1, sessions, record)):
             return Birth(f"no {kind} followed the last {end}; request a rebirth from the node")
-        if self._latest is None or self._latest[0] is not event:
+        confirming = None if is_command else self._confirming(births, count, record)
+        if self._latest is None or self._latest[0] != (event, confirming):
             birth = Birth(f"the last {kind} does not define it, or does so twice", event.at[2])
             for each in nodes.metrics.get(node.metrics, ()) if node else ():
                 if each.is_definition:
                     birth.templates[each.name] = each
-            for each in births.metrics[event.metrics]:
-                if each.is_definition:
-                    continue
-                birth.by_name[each.name] = each
-                if each.alias is not None:
-                    key = each.template, each.alias
-                    birth.by_alias[key] = None if key in birth.by_alias else each
-            self._latest = event, birth
+            birth.define(births.metrics[event.metrics])
+            if confirming is not None:
+                birth.keep_aliases_of(births.metrics.get(confirming, []))
+            self._latest = (event, confirming), birth
         return self._latest[1]
+
+    def _confirming(self, births: BirthHistory, count: int, record: NodeEvent) -> str | None:
+        """Return the key of the metrics that must confirm a record's aliases, if it follows a gap.
+
+        It is empty if no birth can confirm them yet. `count` births precede the record.
+        """
+        following = births.events[count].metrics if count < len(births.events) else ""
+        gaps = self.gaps if following else self._hiding_gaps
+        first = bisect_right(gaps, births.events[count - 1].at, key=_AT)
+        return following if first < len(gaps) and gaps[first].at <= record.at else None
 
     def _session_of(self, message: NodeEvent) -> int:
         """Return how many NBIRTH messages were sent before a message."""
@@ -288,9 +349,10 @@ def _was_overtaken(record: NodeEvent, will: NodeEvent, birth: NodeEvent) -> bool
     return birth.order is None and record.seq >= NEAR
 
 
-def lifecycle_of(topic: str, history_of: Callable[[str], BirthHistory]) -> Lifecycle | None:
-    """Return the births and deaths that concern a topic; None if it is not Sparkplug's."""
-    if (origin := origin_of(topic)) is None:
-        return None
+def lifecycle_of(
+    origin: TopicLevels, histories: Mapping[str, BirthHistory], gaps: Sequence[SeqGap]
+) -> Lifecycle:
+    """Return the births and deaths that concern a topic, given histories by their topics."""
     kinds = () if origin.group is None else LIFECYCLE if origin.device else LIFECYCLE[:2]
-    return Lifecycle(origin, {kind: history_of(origin.sibling(kind)) for kind in kinds})
+    own = {kind: histories.get(origin.sibling(kind)) or BirthHistory() for kind in kinds}
+    return Lifecycle(origin, own, gaps)

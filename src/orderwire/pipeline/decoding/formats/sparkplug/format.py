@@ -7,7 +7,7 @@ import pyarrow as pa
 from orderwire.base.tabular.locations import Location
 from orderwire.pipeline.decoding.formats.fixed import Expanded, FixedColumns
 from orderwire.pipeline.decoding.formats.sparkplug.rows import METRIC, MetricRows
-from orderwire.pipeline.decoding.formats.sparkplug.store import read_lifecycle, read_shared
+from orderwire.pipeline.decoding.formats.sparkplug.store import read_lifecycles, read_shared
 from orderwire.pipeline.log.client import TopicClient
 from orderwire.records.sparkplug import REORDER_S
 
@@ -28,10 +28,11 @@ class Sparkplug(FixedColumns):
         cls, client: TopicClient, folder: Location, topics: Collection[str], shared: Container[str]
     ) -> dict[str, MetricRows]:
         """Return each topic's decoder, with the births so far. They are saved in the folder."""
+        own = read_lifecycles(client, folder, (each for each in topics if each not in shared))
         return {
-            topic: MetricRows(None, read_shared(client, folder, topic))
-            if topic in shared
-            else MetricRows(read_lifecycle(client, folder, topic))
+            topic: MetricRows(own[topic])
+            if topic in own
+            else MetricRows(None, read_shared(client, folder, topic))
             for topic in topics
         }
 

@@ -1,5 +1,6 @@
 """Sparkplug B's Protobuf messages, and the values that its data types put into them."""
 
+import re
 import zlib
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -69,6 +70,9 @@ _MESSAGES = {
     "Parameter": f"name:string datatype:uint32 {_SCALARS}",
 }
 """Fields in the order of their numbers. `?` is optional, `*` repeated and `|` a choice of value."""
+_HEXADECIMAL_STRINGS = re.compile(rb"(?:(?:[0-9a-f]{2})*+\0)+")
+_EVIDENT_CHARACTERS_MIN = 5
+"""Fewer hexadecimal bytes may be printable by chance."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -220,17 +224,42 @@ def _shortest(single: np.float32) -> float:
 
 def _array(item: str, data: bytes) -> list[Any]:
     if item == "String":
-        return list(map(_text, data.removesuffix(b"\0").split(b"\0"))) if data else []
+        return _strings(data)
     if item == "Boolean":
         count = int.from_bytes(data[:4], "little")
         if len(data) < 4 + (count + 7) // 8:
             raise ValueError(f"{len(data)} bytes cannot hold {count} items")
-        return list(map(bool, np.unpackbits(np.frombuffer(data[4:], np.uint8), count=count)))
+        packed = np.frombuffer(data[4:], np.uint8)
+        is_tahus = may_be_tahus("BooleanArray", data) and np.unpackbits(packed)[count:].any()
+        bits = np.unpackbits(packed, count=count, bitorder="little" if is_tahus else "big")
+        return list(map(bool, bits))
     name = {"Float": "float32", "Double": "float64", "DateTime": "uint64"}.get(item, item.lower())
     items = np.frombuffer(data, np.dtype(name).newbyteorder("<"))
     if item == "Float":
         return list(map(_shortest, items))
     return list(map(moment, items.tolist()) if item == "DateTime" else items.tolist())
+
+
+def may_be_tahus(datatype: str, data: bytes) -> bool:
+    """Return whether an array fits the packing of Eclipse Tahu's Python helper until 2024.
+
+    Unlike the specification, it starts with the lowest bit, and spells strings in hexadecimal.
+    """
+    if datatype == "StringArray":
+        return _HEXADECIMAL_STRINGS.fullmatch(data) is not None
+    count = int.from_bytes(data[:4], "little")
+    return datatype == "BooleanArray" and not int.from_bytes(data[4:], "little") >> count
+
+
+def _strings(data: bytes) -> list[str]:
+    """Read an array of strings. Hexadecimal ones are Tahu's if they evidently spell text."""
+    items = list(map(_text, data.removesuffix(b"\0").split(b"\0"))) if data else []
+    if may_be_tahus("StringArray", data) and not "".join(items).isdigit():
+        with suppress(UnicodeDecodeError):
+            spelt = [bytes.fromhex(each).decode() for each in items]
+            if len(text := "".join(spelt)) >= _EVIDENT_CHARACTERS_MIN and text.isprintable():
+                return spelt
+    return items
 
 
 def moment(milliseconds: int) -> datetime:

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import cached_property
 from typing import Any
 
 import msgspec
@@ -21,17 +22,21 @@ from orderwire.pipeline.decoding.formats.sparkplug.births import (
     BirthHistory,
     Lifecycle,
     MetricDefinition,
+    SeqGap,
     event_at,
     lifecycle_of,
+    origin_of,
 )
 from orderwire.pipeline.decoding.formats.sparkplug.payloads import (
     DATATYPES,
     ForeignPayloadError,
+    may_be_tahus,
     moment,
     parse,
     properties,
     typed_value,
 )
+from orderwire.pipeline.decoding.formats.sparkplug.seq_gaps import by_node, gaps_of
 from orderwire.pipeline.decoding.kinds import Kind
 from orderwire.pipeline.decoding.source_columns import Sourced
 from orderwire.pipeline.decoding.values import UndecodableError
@@ -97,10 +102,14 @@ class MetricRows:
         if (shared := self.shared) is None:
             return self.lifecycle
         if (name := split_key(key)[0]) not in self._by_name:
-            self._by_name[name] = lifecycle_of(
-                name, lambda each: shared.get(each) or BirthHistory()
-            )
+            origin = origin_of(name)
+            gaps = self._gaps.get(origin.sibling("NBIRTH"), []) if origin else []
+            self._by_name[name] = lifecycle_of(origin, shared, gaps) if origin else None
         return self._by_name[name]
+
+    @cached_property
+    def _gaps(self) -> dict[str, list[SeqGap]]:
+        return {node: gaps_of(node, own) for node, own in by_node(self.shared or {}).items()}
 
     def __call__(self, records: pa.RecordBatch) -> Expanded:
         """Return at least one row for each record, or else a reason."""
@@ -266,6 +275,8 @@ def _value_columns(metric: Any, number: int, property_types: dict[str, int]) -> 
         row[_COLUMNS[type(value)]] = value
     elif value is not None:
         row["json_value"] = json_text(_template(value) if datatype == "Template" else value)
+        if may_be_tahus(datatype or "", metric.bytes):
+            row["bytes_value"] = metric.bytes
     if metric.HasField("properties"):
         row["properties"] = json_text(properties(metric.properties, property_types))
     if metric.HasField("metadata"):

@@ -11,11 +11,25 @@ from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.formats.fixed import Expanded
 from orderwire.pipeline.decoding.formats.tags.bulk import Leaves
 from orderwire.pipeline.decoding.formats.tags.columns import READING
-from orderwire.pipeline.decoding.formats.tags.readings import REPLAYED, TagMessage, TagReading
+from orderwire.pipeline.decoding.formats.tags.readings import (
+    AMBIGUOUS_TIME,
+    MAYBE_REPEATED,
+    QUEUED,
+    REPLAYED,
+    TagMessage,
+    TagReading,
+)
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
-from orderwire.pipeline.decoding.formats.tags.topics import spelt_topics
-from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark
-from orderwire.pipeline.decoding.source_columns import Sourced, has_replay_mark, recorded_times
+from orderwire.pipeline.decoding.formats.tags.topics import series_topics, spelt_topics
+from orderwire.pipeline.decoding.formats.tags.usual_times import Transit
+from orderwire.pipeline.decoding.notes import Notes
+from orderwire.pipeline.decoding.source_columns import (
+    Sourced,
+    has_mark,
+    has_replay_mark,
+    recorded_times,
+)
+from orderwire.pipeline.log.arrays import as_mask
 from orderwire.records import bridged
 
 _ATTRIBUTES = {
@@ -27,6 +41,7 @@ _ATTRIBUTES = {
     "time_us": pa.int64(),
 }
 """Those of a `TagReading`, in the order of the columns after `topic`."""
+_SET = b"1"
 
 
 class TagBatch:
@@ -40,7 +55,10 @@ class TagBatch:
         self.notes = notes
         self.topics = spelt_topics(records)
         self.recorded_us = recorded_times(records["_stamp_ns"], records["timestamp_ms"])
-        self.is_replayed = has_replay_mark(records, [bridged.REPLAYED, bridged.SUPERSEDED])
+        is_replayed = has_replay_mark(records, [bridged.REPLAYED, bridged.SUPERSEDED])
+        is_queued = has_mark(records, [bridged.QUEUED_HEADER], [_SET])
+        self.transits = np.select([is_replayed, is_queued], [Transit.REPLAYED, Transit.QUEUED])
+        """The `Transit` of each record."""
         self.is_left = np.ones(len(records), bool)
         """Which records have been neither added nor refused."""
         self._settings = settings
@@ -59,15 +77,15 @@ class TagBatch:
     def new_message(self, row: int) -> TagMessage:
         """Return an empty message for a record."""
         settings = self._settings.for_topic(self.topics[row].as_py())
-        return TagMessage(settings, int(self.recorded_us[row]), bool(self.is_replayed[row]))
+        return TagMessage(settings, int(self.recorded_us[row]), int(self.transits[row]))
 
     def add(self, row: int, message: TagMessage) -> None:
         """Take a record's readings."""
         self.is_left[row] = False
         self._readings += message.readings
         self._record_of_reading += [row] * len(message.readings)
-        for name in message.wrong_times:
-            self.notes[Remark(NoteKind.WRONG_TIME, name)] += 1
+        if message.remarks:
+            self.notes.update(message.remarks)
 
     def add_leaves(self, leaves: Leaves) -> None:
         """Take the readings of all records that were read in bulk."""
@@ -95,18 +113,30 @@ class TagBatch:
             order = records.argsort(kind="stable")
             records = records[order]
             columns = [each.take(order) for each in columns]
-        *fields, times = columns
-        topics = self.topics.take(records).dictionary_decode()
+        *fields, qualities, times = columns
+        is_replayed = as_mask(pc.equal(qualities, REPLAYED))
+        fields.append(self._with_marks(qualities, times, records))
+        topics = series_topics(self.topics).take(records).dictionary_decode()
         values = pa.StructArray.from_arrays([topics, *fields], fields=kinds.arrow_fields(READING))
         stated = [times] if (pc.max(times).as_py() or 0) > 0 else []
-        is_replayed = pc.equal(values.field("quality"), REPLAYED).fill_null(False).to_numpy(False)
         sourced = Sourced(stated, is_replayed=is_replayed)
         return Expanded(values, records, [], self._reasons, sourced)
 
+    def _with_marks(self, qualities: pa.Array, times: pa.Array, records: np.ndarray) -> pa.Array:
+        """Mark the queued readings that have no time, and all that may be repeated."""
+        if (is_queued := self.transits == Transit.QUEUED).any():
+            is_unmarked = ~as_mask(pc.greater(times, 0)) & as_mask(qualities.is_null())
+            qualities = pc.if_else(is_queued[records] & is_unmarked, QUEUED, qualities)
+        if (is_repeat := has_mark(self.records, [bridged.REPEAT_HEADER], [_SET])).any():
+            qualities = pc.if_else(is_repeat[records], MAYBE_REPEATED, qualities)
+        return qualities
+
     def _columns_of(self, leaves: Leaves) -> list[pa.Array]:
         qualities = pa.nulls(len(leaves.records), pa.string())
-        if self.is_replayed.any():
-            qualities = pc.if_else(self.is_replayed[leaves.records], REPLAYED, qualities)
+        if leaves.is_ambiguous.any():
+            qualities = pc.if_else(leaves.is_ambiguous, AMBIGUOUS_TIME, qualities)
+        if (is_replayed := self.transits == Transit.REPLAYED).any():
+            qualities = pc.if_else(is_replayed[leaves.records], REPLAYED, qualities)
         binary = pa.nulls(len(leaves.records), pa.binary())
         times = pa.array(leaves.times_us)
         return [leaves.tags, leaves.numbers, leaves.texts, binary, qualities, times]

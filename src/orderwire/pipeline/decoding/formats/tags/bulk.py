@@ -18,24 +18,28 @@ from orderwire.pipeline.decoding.formats.tags import documents
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
 from orderwire.pipeline.decoding.formats.tags.payloads import named_reader
 from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
+from orderwire.pipeline.decoding.formats.tags.sensors import labels_of, naming_keys
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
+from orderwire.pipeline.decoding.formats.tags.usual_times import Transit, judge_usual
 from orderwire.pipeline.decoding.formats.tags.values import (
     EXACT_CHARACTERS_MAX,
     NUMERAL,
     number_and_text,
+    storable,
 )
 from orderwire.pipeline.decoding.notes import NoteKind, Notes, Remark
 from orderwire.pipeline.decoding.time_fields import (
     MISSING,
     Zones,
     are_plausible,
-    read_time,
-    read_times,
+    count_note,
+    parse_times,
 )
-from orderwire.pipeline.log.arrays import as_mask
+from orderwire.pipeline.log.arrays import as_mask, by_row, distinct_rows
 
 PAYLOAD_BYTES_MAX = 8_192
 _LAYOUTS_MAX = 1_024
+_SENSORS_MAX = 16_384
 _CHARACTER = (
     r"[ !#-\[\]-~]|[\xC2-\xDF]T|\xE0[\xA0-\xBF]T|[\xE1-\xEC\xEE\xEF]TT|\xED[\x80-\x9F]T"
     r"|\\[/bfnrt]|\\u[0-9a-fA-F]{4}"
@@ -49,8 +53,22 @@ _TOKENS = rf"^{_ITEM}(?:[,:]{_ITEM})*$"
 """Valid keys and values with punctuation between them. Parsing the layout checks the nesting."""
 _NEEDS_PARSING = r'(?i)^" *([-+]?[0-9., ]+(e[-+]?[0-9]+)?|true|false) *"$|[^ -~]|\\'
 """Strings that may be a number, or that have an escape."""
+_UNTRIMMED = r'\\|^"[^!-~]|[^!-~]"$'
+"""Strings that may have an escape, or white space around them."""
+_SHORT_NUMBER = r"^-?\d{1,9}(\.\d*)?$"
+"""It is no time since 1970 in any unit. Leaving it out spares parsing each value of a counter."""
 _END = b"\0"
 _MARKS = bytes(byte in b'"[]{}:,' + _END for byte in range(256))
+
+
+class BulkRecords(NamedTuple):
+    """The records of a batch, as columns."""
+
+    payloads: pa.Array
+    topics: pa.DictionaryArray
+    recorded_us: np.ndarray
+    transits: np.ndarray
+    zones: Zones
 
 
 class Leaves(NamedTuple):
@@ -63,6 +81,30 @@ class Leaves(NamedTuple):
     texts: pa.Array
     times_us: np.ndarray
     """`MISSING` where the payload states no usable time."""
+    is_ambiguous: np.ndarray
+
+
+class _Tokens(NamedTuple):
+    """Values as JSON spells them."""
+
+    records: np.ndarray
+    tags: pa.Array
+    tokens: pa.Array
+
+    def where(self, is_kept: np.ndarray) -> "_Tokens":
+        if is_kept.all():
+            return self
+        return _Tokens(self.records[is_kept], *(each.filter(is_kept) for each in self[1:]))
+
+
+class _Layout(NamedTuple):
+    """What the payloads of one layout have in common."""
+
+    tags: list[str] | None = None
+    """None if they cannot be read in bulk."""
+    usual_times: tuple[str, ...] = ()
+    naming: tuple[str, ...] = ()
+    """The keys that may name a sensor."""
 
 
 class TagBulkReader:
@@ -70,20 +112,11 @@ class TagBulkReader:
 
     def __init__(self, settings: TagSettings) -> None:
         self._settings = settings
-        self._tags_of = lru_cache(_LAYOUTS_MAX)(self._parse_layout)
+        self._layout_of = lru_cache(_LAYOUTS_MAX)(self._parse_layout)
 
-    def read(
-        self,
-        payloads: pa.Array,
-        wanted: np.ndarray,
-        recorded_us: np.ndarray,
-        notes: Notes,
-        zones: np.ndarray | None = None,
-    ) -> Leaves | None:
-        """Return the readings of the ordinary payloads among those that a mask selects.
-
-        `zones` has the time zone of each payload, if that depends on its topic.
-        """
+    def read(self, given: BulkRecords, wanted: np.ndarray, notes: Notes) -> Leaves | None:
+        """Return the readings of the ordinary payloads among those that a mask selects."""
+        payloads = given.payloads
         is_small = pc.less_equal(pc.binary_length(payloads), PAYLOAD_BYTES_MAX)
         chosen = np.flatnonzero(wanted & as_mask(is_small))
         chosen = chosen[as_mask(pc.match_substring_regex(_some(payloads, chosen), _TOKENS))]
@@ -91,8 +124,9 @@ class TagBulkReader:
             return None
         layouts, tokens, counts = _cut(_some(payloads, chosen))
         layouts = layouts.dictionary_encode()
-        known = pa.array(map(self._tags_of, layouts.dictionary.to_pylist()), pa.list_(pa.string()))
-        tag_lists = known.take(layouts.indices)
+        known = list(map(self._layout_of, layouts.dictionary.to_pylist()))
+        distinct = pa.array([each.tags for each in known], pa.list_(pa.string()))
+        tag_lists = distinct.take(layouts.indices)
         records = chosen.repeat(counts)
         if tag_lists.null_count:
             is_kept = as_mask(tag_lists.is_valid()).repeat(counts)
@@ -100,50 +134,91 @@ class TagBulkReader:
             records = records[is_kept]
         if not len(records):
             return None
-        tags = tag_lists.flatten()
-        times_us = np.full(len(payloads), MISSING)
-        if present := self._settings.time_tags.keys() & known.values.to_pylist():
-            is_kept = np.ones(len(records), bool)
-            for tag in filter(present.__contains__, self._settings.time_tags):
-                rows = np.flatnonzero(as_mask(pc.equal(tags, tag)) & (times_us[records] == MISSING))
-                own = records[rows]
-                zone = self._settings.time_zone if zones is None else zones[own]
-                times_us[own] = self._times(tag, tokens.take(rows), zone, recorded_us[own], notes)
-                is_kept[rows] = (times_us[own] == MISSING) | (np.bincount(records)[own] == 1)
-            tags = tags.filter(is_kept)
-            tokens = tokens.filter(is_kept)
-            records = records[is_kept]
-        return Leaves(records, tags, *self._values(tokens), times_us[records])
+        values = _Tokens(records, tag_lists.flatten(), tokens)
 
-    def _parse_layout(self, layout: str) -> list[str] | None:
+        labels = None
+        for keys in {each.naming for each in known} - {()}:
+            has_keys = np.array([each.naming == keys for each in known])
+            own = chosen[has_keys[layouts.indices.to_numpy()]]
+            values, found = _without_names(values, own, keys, given.topics)
+            labels = found if labels is None else pc.coalesce(labels, found)
+        present = self._settings.time_tags.keys() & distinct.values.to_pylist()
+        fields = [*filter(present.__contains__, self._settings.time_tags)]
+        fields += self._settings.usual_times({tag for each in known for tag in each.usual_times})
+        (records, tags, tokens), times_us, is_ambiguous = self._dated(values, fields, given, notes)
+        if labels is not None and labels.null_count < len(labels):
+            tags = pc.binary_join_element_wise(tags, labels.fill_null("").take(records), "")
+        numbers, texts = self._values(tokens)
+        return Leaves(records, tags, numbers, texts, times_us[records], is_ambiguous[records])
+
+    def _parse_layout(self, layout: str) -> _Layout:
         message = TagMessage(self._settings)
         try:
             document = documents.parse(layout)
             if named_reader(document, topic="", settings=self._settings):
-                return None
+                return _Layout()
             message.add("", document)
             message.check_expansion(layout)
         except (ValueError, LimitError):
-            return None
+            return _Layout()
         tags = [each.tag for each in message.readings if each.text is None]
-        return tags if len(set(tags)) == len(message.readings) else None
+        if len(set(tags)) < len(message.readings):
+            return _Layout()
+        naming = naming_keys(document.keys() & tags) if type(document) is dict else []
+        has_readings = len(naming) < len(tags)
+        usual = self._settings.usual_times(tags)
+        return _Layout(tags, tuple(usual), tuple(naming) if has_readings else ())
+
+    def _dated(
+        self, values: _Tokens, fields: list[str], given: BulkRecords, notes: Notes
+    ) -> tuple[_Tokens, np.ndarray, np.ndarray]:
+        """Remove the field that dates each record. Return its time, and if that is ambiguous."""
+        times_us = np.full(len(given.payloads), MISSING)
+        is_ambiguous = np.zeros(len(times_us), bool)
+        if not fields:
+            return values, times_us, is_ambiguous
+        ranks = pc.index_in(values.tags, pa.array(fields))
+        candidates = np.flatnonzero(as_mask(ranks.is_valid()))
+        ranks = ranks.drop_null().to_numpy()
+        is_kept = np.ones(len(values.records), bool)
+        counts = np.bincount(values.records)
+        for rank, tag in enumerate(fields):
+            rows = candidates[ranks == rank]
+            rows = rows[times_us[values.records[rows]] == MISSING]
+            if tag not in self._settings.time_tags and not self._settings.unit_of(tag):
+                is_short = pc.match_substring_regex(values.tokens.take(rows), _SHORT_NUMBER)
+                rows = rows[~as_mask(is_short)]
+            own = values.records[rows]
+            times_us[own], is_open = self._times(tag, values.tokens.take(rows), given, own, notes)
+            is_unused = times_us[own] == MISSING
+            is_ambiguous[own] = is_open | (is_unused & is_ambiguous[own])
+            is_kept[rows] = is_unused | (counts[own] == 1)
+        return values.where(is_kept), times_us, is_ambiguous
 
     def _times(
-        self, tag: str, tokens: pa.Array, zones: Zones, recorded_us: np.ndarray, notes: Notes
-    ) -> np.ndarray:
-        name = self._settings.time_tags[tag]
+        self, tag: str, tokens: pa.Array, given: BulkRecords, records: np.ndarray, notes: Notes
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Like `TagMessage.time_of` and `usual_time_of`. Also return which times are ambiguous."""
+        name = self._settings.time_tags.get(tag, tag)
         texts = pc.ascii_trim(tokens, '"')
-        unit = self._settings.unit_of(name)
-        times_us = read_times(texts, zones, unit, recorded_us)
-        is_stated = ~as_mask(pc.is_in(tokens, pa.array(["null", '""'])))
-        for row in np.flatnonzero(is_stated & (times_us == MISSING)).tolist():
-            text = str(documents.parse(tokens[row].as_py()))
-            zone = zones if isinstance(zones, str) else str(zones[row])
-            times_us[row] = read_time(text, zone, unit, int(recorded_us[row]))
-        is_usable = are_plausible(times_us, recorded_us)
-        if wrong := int((is_stated & ~is_usable).sum()):
-            notes[Remark(NoteKind.WRONG_TIME, name)] += wrong
-        return np.where(is_usable, times_us, MISSING)
+        if (is_untrimmed := pc.match_substring_regex(tokens, _UNTRIMMED)).true_count:
+            parsed = map(documents.parse, tokens.filter(is_untrimmed).to_pylist())
+            trimmed = pa.array([storable(each).strip() for each in parsed], pa.string())
+            texts = pc.replace_with_mask(texts, is_untrimmed, trimmed)
+        zones = given.zones if isinstance(given.zones, str) else given.zones[records]
+        recorded_us = given.recorded_us[records]
+        transits = given.transits[records]
+        written = parse_times(texts, zones, self._settings.unit_of(name))
+        times_us = written.chosen(recorded_us)
+        if tag in self._settings.time_tags:
+            counts = are_plausible(times_us, recorded_us)
+            is_ambiguous = counts & written.is_ambiguous(recorded_us, transits != Transit.LIVE)
+            is_stated = ~as_mask(pc.is_in(tokens, pa.array(["null", '""'])))
+            count_note(notes, Remark(NoteKind.WRONG_TIME, name), is_stated & ~counts)
+        else:
+            counts, is_ambiguous = judge_usual(written, recorded_us, transits, zones != "")
+        count_note(notes, Remark(NoteKind.MARKED_TIME, name), is_ambiguous)
+        return np.where(counts, times_us, MISSING), is_ambiguous
 
     def _values(self, tokens: pa.Array) -> tuple[pa.Array, pa.Array]:
         """Return `number` and `text`. Each distinct token that is not evident is parsed once."""
@@ -171,6 +246,36 @@ class TagBulkReader:
             pa.array(numbers, mask=np.isnan(numbers)),
             texts.take(pa.array(indexes, mask=~is_other)),
         )
+
+
+def _without_names(
+    values: _Tokens, records: np.ndarray, keys: tuple[str, ...], topics: pa.DictionaryArray
+) -> tuple[_Tokens, pa.Array]:
+    """Remove the values that name the sensors of some records, all of which have these keys.
+
+    Also return the labels of every record in the batch, or null.
+    """
+    is_own = np.zeros(len(topics), bool)
+    is_own[records] = True
+    is_candidate = is_own[values.records]
+    rows = [np.flatnonzero(is_candidate & as_mask(pc.equal(values.tags, key))) for key in keys]
+    columns = [values.tokens.take(each) for each in rows]
+    examples, indexes = distinct_rows([topics.indices.take(records), *columns])
+    shown = [topics.take(records[examples]).dictionary_decode()]
+    shown += [each.take(examples) for each in columns]
+    distinct = [
+        _labels(topic, keys, *tokens) or None
+        for topic, *tokens in zip(*(each.to_pylist() for each in shown), strict=True)
+    ]
+    labels = pa.array(distinct, pa.string()).take(indexes)
+    is_kept = np.ones(len(values.records), bool)
+    is_kept[np.array(rows)[:, as_mask(labels.is_valid())]] = False
+    return values.where(is_kept), by_row(len(topics), pa.array(records), labels)
+
+
+@lru_cache(_SENSORS_MAX)
+def _labels(topic: str, keys: tuple[str, ...], *tokens: str) -> str:
+    return labels_of(topic, dict(zip(keys, map(documents.parse, tokens), strict=True)))
 
 
 def _cut(payloads: pa.Array) -> tuple[pa.Array, pa.Array, np.ndarray]:

@@ -18,7 +18,7 @@ from orderwire.pipeline.decoding.formats.sparkplug.format import Sparkplug
 from orderwire.pipeline.decoding.formats.sparkplug.payloads import ForeignPayloadError
 from orderwire.pipeline.decoding.formats.sparkplug.rows import MetricRows
 from orderwire.pipeline.decoding.formats.tags.batches import TagBatch
-from orderwire.pipeline.decoding.formats.tags.bulk import TagBulkReader
+from orderwire.pipeline.decoding.formats.tags.bulk import BulkRecords, TagBulkReader
 from orderwire.pipeline.decoding.formats.tags.columns import READING, STORED
 from orderwire.pipeline.decoding.formats.tags.metrics import read_metrics
 from orderwire.pipeline.decoding.formats.tags.payloads import read_payload
@@ -26,6 +26,7 @@ from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.thingsboard import GATEWAY_TOPIC, is_device_topic
 from orderwire.pipeline.decoding.formats.tags.topics import with_names
 from orderwire.pipeline.decoding.formats.tags.typed import read_typed
+from orderwire.pipeline.decoding.formats.tags.usual_times import Transit
 from orderwire.pipeline.decoding.kinds import Kind, Notation
 from orderwire.pipeline.decoding.name_columns import header_arrays
 from orderwire.pipeline.decoding.notes import NoteKind, Remark
@@ -96,10 +97,12 @@ class Tags(FixedColumns):
         if self.grouper.missing:
             return None
         wanted = batch.is_left & ~_needs_topic(batch)
-        zones = batch.by_topic(self._settings.zone_for) if self._settings.topic_zones else None
-        if leaves := self._bulk.read(
-            records["value"], wanted, batch.recorded_us, batch.notes, zones
-        ):
+        settings = self._settings
+        zones = batch.by_topic(settings.zone_for) if settings.topic_zones else settings.time_zone
+        given = BulkRecords(
+            records["value"], batch.topics, batch.recorded_us, batch.transits, zones
+        )
+        if leaves := self._bulk.read(given, wanted, batch.notes):
             batch.add_leaves(leaves)
         self._read_singly(batch, np.flatnonzero(batch.is_left))
         return batch.expanded()
@@ -137,16 +140,21 @@ class Tags(FixedColumns):
                     batch.add(row, message)
 
     def _read_singly(self, batch: TagBatch, rows: np.ndarray) -> None:
-        for row, topic, payload, recorded_us, is_replayed in zip(
+        for row, topic, payload, recorded_us, transit in zip(
             rows.tolist(),
             batch.topics.take(rows).cast(pa.string()).to_numpy(False),
             batch.records["value"].take(rows).to_numpy(False),
             batch.recorded_us[rows].tolist(),
-            batch.is_replayed[rows].tolist(),
+            batch.transits[rows].tolist(),
             strict=True,
         ):
             message = read_payload(
-                topic, payload, self._settings, recorded_us, is_replayed=is_replayed
+                topic,
+                payload,
+                self._settings,
+                recorded_us,
+                is_replayed=transit == Transit.REPLAYED,
+                is_queued=transit == Transit.QUEUED,
             )
             batch.add(row, message)
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
-from orderwire.pipeline.decoding.formats.tags.paths import is_name, member
+from orderwire.pipeline.decoding.formats.tags.paths import is_name, member, with_labels
 from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
 from orderwire.pipeline.decoding.formats.tags.values import bare_value
 
@@ -27,7 +27,6 @@ _LINE = re.compile(
 _BLANK = re.compile(r"(?:\s+|#[^\n]*)*", re.ASCII)
 _ESCAPED_IN_NAME = re.compile(r"\\([ ,=])")
 _ESCAPED_IN_STRING = re.compile(r'\\(["\\])')
-_LABEL_ESCAPES = str.maketrans({each: "\\" + each for each in "\\,={}"})
 _SHOWN_MAX = 80
 
 
@@ -69,12 +68,7 @@ def _value(sent: str) -> str | bool | None:
 
 def tag_of(measurement: str, tags: Iterable[tuple[str, str]], field: str) -> str:
     """Return the tag of a series, such as `cpu.idle{core=0,host=a}`."""
-    labels = ",".join(
-        f"{key.translate(_LABEL_ESCAPES)}={value.translate(_LABEL_ESCAPES)}"
-        for key, value in sorted(tags)
-    )
-    path = member(member("", measurement), field)
-    return f"{path}{{{labels}}}" if labels else path
+    return with_labels(member(member("", measurement), field), tags)
 
 
 def read(message: TagMessage, text: str) -> None:

@@ -67,6 +67,7 @@ def _add_metric(message: TagMessage, row: dict[str, Any]) -> None:
     else:
         value = as_document(next((row[key] for key in _VALUES if row.get(key) is not None), None))
     message.add_whole(tag, value, time_us, quality)
+    message.readings[-1].binary = row.get("bytes_value")  # an array may have both
     message.add_members(tag, {key: each for key, each in others.items() if each}, time_us, mark)
 
 

@@ -5,6 +5,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from orderwire.pipeline.decoding.formats.tags import (
@@ -17,7 +18,9 @@ from orderwire.pipeline.decoding.formats.tags import (
 )
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
 from orderwire.pipeline.decoding.formats.tags.readings import NAMED_READINGS_MAX, TagMessage
+from orderwire.pipeline.decoding.formats.tags.sensors import sensor_in
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
+from orderwire.pipeline.decoding.formats.tags.usual_times import Transit
 from orderwire.pipeline.decoding.formats.tags.values import bare_value
 from orderwire.pipeline.decoding.time_fields import MISSING
 
@@ -34,6 +37,7 @@ def read_payload(
     recorded_us: int = MISSING,
     *,
     is_replayed: bool = False,
+    is_queued: bool = False,
 ) -> TagMessage:
     """Return at least one reading, whatever the payload. Sparkplug needs `metrics` instead.
 
@@ -44,9 +48,11 @@ def read_payload(
         recorded_us: The record's time. It bounds the plausible times, decides a repeated local
             time, and is the origin of SenML's relative times.
         is_replayed: Whether it is a retained value that a server has replayed.
+        is_queued: Whether it waited in a server's queue.
     """
     settings = settings.for_topic(topic)
-    message = TagMessage(settings, recorded_us, is_replayed)
+    transit = Transit.REPLAYED if is_replayed else Transit.QUEUED if is_queued else Transit.LIVE
+    message = TagMessage(settings, recorded_us, transit)
     text = _text_of(payload or b"", settings.charset)
     if text is None:
         message.add_whole("", payload)
@@ -54,7 +60,7 @@ def read_payload(
         try:
             _read_structure(message, topic, text)
         except (ValueError, LimitError):
-            message = TagMessage(settings, recorded_us, is_replayed)
+            message = TagMessage(settings, recorded_us, transit)
         if not message.readings:
             message.add_whole("", bare_value(text))
     message.finish()
@@ -109,24 +115,39 @@ def _read_structure(message: TagMessage, topic: str, text: str) -> None:
             message.readings_max = NAMED_READINGS_MAX
             read(message, document)
         else:
-            _read_leaves(message, document, text)
+            _read_leaves(message, topic, document, text)
     elif "=" in text:
         message.readings_max = NAMED_READINGS_MAX
         line_protocol.read(message, text)
     message.check_expansion(text)
 
 
-def _read_leaves(message: TagMessage, document: Any, text: str) -> None:
+def _read_leaves(message: TagMessage, topic: str, document: Any, text: str) -> None:
+    keys, labels = sensor_in(topic, document)
+    if len(keys) == len(document):  # the names are its only readings
+        keys, labels = [], ""
+    for key in keys:
+        del document[key]
     try:
         message.add("", document)
+        message.labels = labels
     except LimitError:
         message.readings.clear()
-        settings = message.settings
-        times = (
-            message.time_of(name, documents.at(document, name.split(".")), settings.unit_of(name))
-            for name in settings.time_fields
-        )
-        message.add_whole("", text, next(filter(None, times), None))
+        message.add_whole("", text, _time_of_whole(message, document))
+
+
+def _time_of_whole(message: TagMessage, document: Any) -> int | None:
+    settings = message.settings
+    named = (
+        message.time_of(name, documents.at(document, name.split(".")), settings.unit_of(name))
+        for name in settings.time_fields
+    )
+    usual = (
+        message.usual_time_of(key, document[key])
+        for key in settings.usual_times(document if type(document) is dict else ())
+        if isinstance(document[key], str)
+    )
+    return next(filter(None, chain(named, usual)), None)
 
 
 def named_reader(

@@ -15,8 +15,10 @@ from orderwire.pipeline.decoding.formats.tags.paths import (
     member,
 )
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
+from orderwire.pipeline.decoding.formats.tags.usual_times import SKEW_MS_MAX, Transit, judge_usual
 from orderwire.pipeline.decoding.formats.tags.values import number_and_text, storable
-from orderwire.pipeline.decoding.time_fields import MISSING, is_plausible, read_time
+from orderwire.pipeline.decoding.notes import NoteKind, Remark
+from orderwire.pipeline.decoding.time_fields import MISSING, is_plausible, parse_time
 
 WAVEFORM_ELEMENTS_MIN = 128
 LEAVES_MAX = 10_000
@@ -24,14 +26,14 @@ NAMED_READINGS_MAX = 200_000
 """Replaces `LEAVES_MAX` for a payload that names its readings."""
 EXPANSION_MAX = 100
 """How many times longer than a payload its tags may be together. It bounds a batch's memory."""
-AHEAD_MS_MAX = 300_000
+AHEAD_MS_MAX = SKEW_MS_MAX
 """A reading that is dated later than this after it was recorded is from the future."""
 REPLAYED = "replayed"
 """The quality of a value that is older than its record, and valid only at a time of its own."""
 QUEUED = "queued"
 """The quality of a reading that waited in a server's queue, and has only its time of arrival."""
 AMBIGUOUS_TIME = "ambiguous_time"
-"""The quality of a reading whose local time fits two instants, because the clocks were changed."""
+"""The quality of a reading whose local time fits several instants. `_time` is the likeliest."""
 MAYBE_REPEATED = "maybe_repeated"
 """The quality of a reading whose message may repeat a stored one."""
 USABLE = (REPLAYED, QUEUED, AMBIGUOUS_TIME)
@@ -56,11 +58,19 @@ class TagMessage:
 
     settings: TagSettings
     recorded_us: int = MISSING
-    is_replayed: bool = False
+    transit: int = Transit.LIVE
     readings_max: int = LEAVES_MAX
     readings: list[TagReading] = field(default_factory=list)
-    wrong_times: dict[str, str] = field(default_factory=dict)
-    """The first unreadable or implausible value of each field that should have held a time."""
+    labels: str = ""
+    """What `finish` appends to each tag; see `sensors`."""
+    marks: dict[int | None, str] = field(default_factory=dict)
+    """The quality of the readings that have a certain time, or none."""
+    remarks: set[Remark] = field(default_factory=set)
+
+    @property
+    def is_replayed(self) -> bool:
+        """Whether it is a retained value that a server has replayed."""
+        return self.transit == Transit.REPLAYED
 
     def add(
         self,
@@ -118,17 +128,36 @@ class TagMessage:
             raise LimitError
 
     def time_of(self, name: str, value: Any, unit: str = "") -> int | None:
-        """Read the value of a field that should hold a time, or else note it in `wrong_times`."""
+        """Read the value of a field that should hold a time, or else add a remark."""
         if value is None or value == "":
             return None
         text = value if isinstance(value, str) else number_and_text(value)[1] or ""
         if self.settings.time_reader:
             return self.settings.time_reader(text, unit)
-        time_us = read_time(text, self.settings.time_zone, unit, self.recorded_us)
+        written = parse_time(text, self.settings.time_zone, unit)
+        time_us: int = written.first
+        if time_us != written.second:
+            time_us = written.chosen(self.recorded_us)
+            if written.is_ambiguous(self.recorded_us, self.transit != Transit.LIVE):
+                self._mark_ambiguous(name, time_us)
         if is_plausible(time_us, self.recorded_us):
             return time_us
-        self.wrong_times.setdefault(name, text)
+        self.remarks.add(Remark(NoteKind.WRONG_TIME, name))
         return None
+
+    def usual_time_of(self, tag: str, text: str) -> int | None:
+        """Read the value of a usual time field, if it counts."""
+        zone = self.settings.time_zone
+        written = parse_time(text, zone, self.settings.unit_of(tag))
+        counts, is_ambiguous = judge_usual(written, self.recorded_us, self.transit, bool(zone))
+        time_us = written.chosen(self.recorded_us) if counts else None
+        if is_ambiguous:
+            self._mark_ambiguous(tag, time_us)
+        return time_us
+
+    def _mark_ambiguous(self, name: str, time_us: int | None) -> None:
+        self.marks[time_us] = AMBIGUOUS_TIME
+        self.remarks.add(Remark(NoteKind.MARKED_TIME, name))
 
     def take_time(self, holder: dict[str, Any], key: str) -> int | None:
         """Remove and return an object's time. An unusable one stays, and so becomes a tag."""
@@ -138,33 +167,46 @@ class TagMessage:
         return time_us
 
     def finish(self, default_us: int | None = None) -> None:
-        """Apply the time fields or else a default, number repeated tags, and mark a replay."""
+        """Give the readings their times, distinct tags and marks.
+
+        A reading without a time gets that of a named field, `default_us` or a usual field.
+        """
         by_tag = {each.tag: each for each in reversed(self.readings)}
         has_repeats = len(by_tag) < len(self.readings)
-        for tag, name in self.settings.time_tags.items():
-            if tag in by_tag and self._use_as_time(by_tag[tag], name):
-                break
-        if default_us is not None:
+        if any(each.time_us is None for each in self.readings):
+            self._apply_time(by_tag, default_us)
+        if self.labels:
             for each in self.readings:
-                each.time_us = each.time_us or default_us
+                each.tag += self.labels
         if has_repeats:
             _number_repeats(self.readings)
-        if self.is_replayed:
+        if self.is_replayed or self.marks:
             for each in self.readings:
-                each.quality = each.quality or REPLAYED
+                mark = REPLAYED if self.is_replayed else self.marks.get(each.time_us)
+                each.quality = each.quality or mark
 
-    def _use_as_time(self, stated: TagReading, name: str) -> bool:
-        if stated.time_us is not None:
-            return False
-        time_us = self.time_of(name, as_sent(stated), self.settings.unit_of(name))
-        if time_us is None:
-            return False
+    def _apply_time(self, by_tag: dict[str, TagReading], default_us: int | None) -> None:
+        for tag, name in self.settings.time_tags.items():
+            if (stated := by_tag.get(tag)) and stated.time_us is None:
+                time_us = self.time_of(name, as_sent(stated), self.settings.unit_of(name))
+                if time_us is not None:
+                    return self._date(time_us, stated)
+        if default_us is not None:
+            return self._date(default_us, None)
+        for tag in self.settings.usual_times(by_tag):
+            if (stated := by_tag[tag]).time_us is None:
+                time_us = self.usual_time_of(tag, as_sent(stated) or "")
+                if time_us is not None:
+                    return self._date(time_us, stated)
+        return None
+
+    def _date(self, time_us: int, stated: TagReading | None) -> None:
+        """Give a time to the readings without one. Its field stays only if it is the only one."""
         untimed = [each for each in self.readings if each.time_us is None]
         for each in untimed:
             each.time_us = time_us
         if len(untimed) > 1:
             self.readings = [each for each in self.readings if each is not stated]
-        return True
 
 
 def as_sent(reading: TagReading) -> str | None:

@@ -1,12 +1,13 @@
 """The user's settings for reading payloads as tags."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import NamedTuple, Self
 
 from orderwire.base.names import topic_name
 from orderwire.pipeline.decoding.formats.tags.paths import member
+from orderwire.pipeline.decoding.formats.tags.usual_times import usual_rank
 from orderwire.pipeline.decoding.formats.tags.values import GOOD
 from orderwire.pipeline.decoding.kinds import Notation
 from orderwire.pipeline.decoding.time_zones import zone_of
@@ -58,6 +59,8 @@ class TagSettings:
     """
 
     time_fields: tuple[str, ...] = ()
+    has_usual_times: bool = True
+    """Whether the usual time fields count after `time_fields`. An empty name turns them off."""
     time_zone: str = ""
     topic_zones: tuple[str, ...] = ()
     epoch_units: Mapping[str, str] = field(default_factory=dict)
@@ -73,6 +76,7 @@ class TagSettings:
         notation = notation or Notation()
         return cls(
             time_fields=tuple(filter(None, notation.time_fields)),
+            has_usual_times="" not in notation.time_fields,
             time_zone=notation.time_zone,
             topic_zones=notation.topic_zones,
             epoch_units=dict(notation.epoch_units),
@@ -85,6 +89,11 @@ class TagSettings:
     def time_tags(self) -> dict[str, str]:
         """The time fields by their tags, the preferred one first. `a.b` may also be one key."""
         return {tag: name for name in self.time_fields for tag in (name, member("", name))}
+
+    def usual_times(self, tags: Iterable[str]) -> list[str]:
+        """Return the usual time fields among some tags, the preferred one first."""
+        ranks = filter(None, map(usual_rank, tags)) if self.has_usual_times else ()
+        return [tag for *_, tag in sorted(ranks) if tag not in self.time_tags]
 
     def zone_for(self, topic: str) -> str:
         """Return the time zone of a topic, as its publisher spelt it."""

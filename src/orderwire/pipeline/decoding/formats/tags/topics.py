@@ -4,6 +4,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from orderwire.base.names import decode, topic_name
+from orderwire.pipeline.decoding.formats.sparkplug.births import origin_of
 from orderwire.pipeline.decoding.name_columns import header_arrays, name_columns
 from orderwire.pipeline.log.order_columns import order_columns
 from orderwire.records.bridged import full_name_headers
@@ -36,6 +37,23 @@ def spelt_topics(records: pa.RecordBatch) -> pa.DictionaryArray:
                 indexes[row] = len(spelt)
                 spelt.append(full)
     return pa.DictionaryArray.from_arrays(indexes, pa.array(spelt, pa.string()))
+
+
+def series_topics(topics: pa.DictionaryArray) -> pa.DictionaryArray:
+    """Replace the topic of each Sparkplug birth by that of its data, so a metric is one series."""
+    if not pc.match_substring(topics.dictionary, "BIRTH/").true_count:
+        return topics
+    moved = pa.array(map(_series_topic, topics.dictionary.to_pylist()), pa.string())
+    return pa.DictionaryArray.from_arrays(topics.indices, moved)
+
+
+def _series_topic(topic: str) -> str:
+    if "BIRTH/" not in topic or (origin := origin_of(topic)) is None:
+        return topic
+    levels = topic.split("/")
+    at = -2 if origin.device is None else -3
+    levels[at] = levels[at].replace("BIRTH", "DATA")
+    return "/".join(levels)
 
 
 def _unshortened(name: str, prefix: str | None, header: bytes) -> str | None:
