@@ -159,6 +159,11 @@ class RunReport(msgspec.Struct, frozen=True, kw_only=True):
     checks: list[CheckReport]
     discovery: DiscoveryReport | None = None
 
+    @property
+    def is_discovery(self) -> bool:
+        """Whether the run traces only discovery."""
+        return self.settings is not None and self.settings.algorithm == NO_ORDER
+
 
 class AuditReport(msgspec.Struct, frozen=True, kw_only=True):
     """The audit of a source: all its runs."""

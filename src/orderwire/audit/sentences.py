@@ -1,17 +1,21 @@
-"""A trace's violations as sentences. A trace stores ids; the names come from its files."""
+"""A trace's violations as sentences. Events refer to members and messages by their ids."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pyarrow.compute as pc
 
-from orderwire.audit.kernels.lives import LIFE_BITS
+from orderwire.audit.batch.source import TraceSource
+from orderwire.audit.kernels.columns import NEEDED
+from orderwire.audit.kernels.lives import LIFE_BITS, lined_up, lives_of
 from orderwire.base.tabular.locations import Location, files_under
 from orderwire.trace.events import EventKind
 from orderwire.trace.reader import read_trace
 
 Names = Mapping[int, Sequence[str]]
 """For each process id of a run, the name of each of its incarnations, oldest first."""
+Topics = Mapping[tuple[int, int], str]
+"""The topics of messages, by their sender and number."""
 FILE_BYTES_MAX = 64 << 20
 """Finding a name reads its whole file in this process. With a larger one, ids are shown."""
 
@@ -61,7 +65,30 @@ def member_names(source: Location) -> dict[str, Names]:
     return dict(names)
 
 
-def describe(example: Mapping[str, Any], names: Names) -> str:
+def traced_names(trace: TraceSource) -> dict[str, Names]:
+    """Return the names by run, as END events state them. Any other member is `process N`."""
+    kinds = [EventKind.START.value, EventKind.END.value]
+    events = trace.of_kinds(kinds, ["run_id", "process", "time_ns", "position", "kind", "detail"])
+    names: dict[str, dict[int, list[str]]] = {}
+    for row in events.sort_by([("time_ns", "ascending"), ("position", "ascending")]).to_pylist():
+        lives = names.setdefault(row["run_id"], {}).setdefault(row["process"], [])
+        if row["kind"] == EventKind.START.value:
+            lives.append(f"process {row['process']}")
+        elif lives and row["detail"]:
+            lives[-1] = row["detail"]
+    return dict(names)
+
+
+def traced_topics(trace: TraceSource, run: str, examples: Sequence[Mapping[str, Any]]) -> Topics:
+    """Return the topics of the messages in some of `example_rows`, as SEND events state them."""
+    numbers = {row.get(field, -1) for row in examples for field in ("number", "witness_number")}
+    sends = trace.of_kinds([EventKind.SEND.value], (*NEEDED, "detail"), run)
+    sends = lined_up(sends, lives_of(trace.starts(), run))
+    rows = sends.filter(pc.field("number").isin([-1, *numbers])).to_pylist()
+    return {(row["process"], row["number"]): row["detail"] for row in rows}
+
+
+def describe(example: Mapping[str, Any], names: Names, topics: Topics | None = None) -> str:
     """Return one of `example_rows` as a sentence, followed by its position and other evidence."""
     row = {**example, **example.get("detail", {})}
 
@@ -72,8 +99,12 @@ def describe(example: Mapping[str, Any], names: Names) -> str:
         return " or ".join(dict.fromkeys(known)) or f"process {row.get(field, -1)}"
 
     def message(prefix: str) -> str:
-        number = row.get(f"{prefix}number", 0) % (1 << LIFE_BITS)
-        return f"message {number} of {name(f'{prefix}source', f'{prefix}number')}"
+        number = row.get(f"{prefix}number", 0)
+        text = (
+            f"message {number % (1 << LIFE_BITS)} of {name(f'{prefix}source', f'{prefix}number')}"
+        )
+        topic = topics and topics.get((row.get(f"{prefix}source", -1), number))
+        return f"{text} on {topic}" if topic else text
 
     place = [field for field in ("process", "position") if field in row]
     sentence = _SENTENCES.get(f"{row['check']} {row['kind']}")

@@ -216,7 +216,7 @@ class ChannelDomain(TopicDomain):
         Only for a sealed domain that has never had a peer. Message numbers start again.
         """
         if self._tracer is not None and self._tracer.events > 1:
-            self._tracer.close(max(self._traced_at, self.clock.now()))
+            self._tracer.close(max(self._traced_at, self.clock.now()), self.members[me])
         self._tracer = self._bursts.lone_sender = None
         if self._coalesces:
             self._host.close()
@@ -584,7 +584,7 @@ class ChannelDomain(TopicDomain):
         self._postponed.retry(wait=False)
         if self._tracer is not None:
             self._trace_log(self._tracer)
-            self._tracer.close(max(self._traced_at, self.clock.now()))
+            self._tracer.close(max(self._traced_at, self.clock.now()), self.members[self._me])
 
     # Indications of the core.
 
@@ -705,12 +705,15 @@ class ChannelDomain(TopicDomain):
         """Trace each message of a burst, and count those that are not delivered."""
         if isinstance(payload, Gathered) and not bytes(payload):
             payload = cast(bytes, payload.body)
+        cursor = None
         if payload is None or isinstance(payload, Gathered):
             size = len(payload.body) if payload else cast(Discarded, whole).payload_bytes
             parts = [(whole, size, 1)]
         else:
             messages = bursts.messages_of(payload, whole.stamp)
             parts = bursts.split(whole, messages, self._lifetime_ns)
+            if isinstance(whole, Sent):
+                cursor = bursts.BurstCursor(payload, whole.stamp)
         tracer = self._tracer
         missed = 0
         late = self._counters.late
@@ -729,12 +732,19 @@ class ChannelDomain(TopicDomain):
                 tracer.deliver(now, part.source, number, stamp, part.arrived, control, size)
             elif tracer is not None and isinstance(part, Sent):
                 own_ns = self._writing_lifetime_ns
-                tracer.send(now, number, stamp, part.destinations, control, size, own_ns)
+                topic = "" if cursor is None else self._topic_at(cursor, number - whole.number)
+                tracer.send(now, number, stamp, part.destinations, control, size, own_ns, topic)
         if missed and not isinstance(whole, Sent):
             former = self._senders.former(whole.source, whole.arrived)
             if self._missed(whole.source, missed, former):
                 self._excused["late"] += self._counters.late - late
                 self._excused["refused"] += self._counters.refused - refused
+
+    def _topic_at(self, cursor: bursts.BurstCursor, index: int) -> str:
+        """Advance to a message of this participant's own burst, and return its topic."""
+        while cursor.index < index and cursor.advance():
+            pass
+        return self.matching.topic_of(cursor.topic)
 
     def _discarded(self, discarded: Discarded, now: int) -> None:
         counters = self._counters

@@ -12,7 +12,13 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple, Protocol, assert_never
 
-from orderwire.base import Destinations, LocalProtocolError, ProcessId, RemoteProtocolError
+from orderwire.base import (
+    Destinations,
+    LocalProtocolError,
+    ProcessId,
+    RemoteProtocolError,
+    read_varint,
+)
 from orderwire.messaging.control import (
     DURABILITIES,
     PERSISTENT,
@@ -43,7 +49,13 @@ from orderwire.messaging.routing.outlet import Outlet
 from orderwire.messaging.routing.route_table import RouteTable, Subscriber
 from orderwire.messaging.routing.starts import Starts
 from orderwire.messaging.routing.topic_index import NameIndex
-from orderwire.messaging.subscriptions import ANY_DOMAIN, REQUESTS_DOMAIN, Subscriptions
+from orderwire.messaging.subscriptions import (
+    ANY_DOMAIN,
+    NAMED,
+    REQUESTS_DOMAIN,
+    Subscriptions,
+    read_name,
+)
 from orderwire.records.schemas import Schema
 
 _LOG = logging.getLogger(__name__)
@@ -328,6 +340,13 @@ class Matching:
     def outlets(self) -> list[Outlet]:
         """Return the topics that are written here."""
         return list(self._numbers.values())
+
+    def topic_of(self, prefix: bytes) -> str:
+        """Return the topic of an `Outlet.prefix`, or "" if it has been withdrawn."""
+        if prefix.startswith(NAMED):
+            return read_name(prefix)[0]
+        outlet = self._numbers.get(read_varint(prefix, 0)[0] >> 1)
+        return "" if outlet is None else outlet.name
 
     def count_sent(self, domain: str) -> Counter[ProcessId]:
         """Bring a domain's `sent_live` up to date, and return it."""

@@ -31,6 +31,10 @@ class IngestHeartbeat(msgspec.Struct, frozen=True, array_like=True):
     behind_ms: _Count
     """Time since the last poll whose records are all in the tables."""
     state: IngestState
+    interval_ms: _Count = 0
+    """Time between its polls."""
+    idle_ms: _Count = 0
+    """Time since it last began a poll or ended a batch; 0 if it does not poll by itself."""
 
     def encode(self) -> str:
         """Return it as JSON."""

@@ -128,6 +128,7 @@ class EventColumns:
         control_bytes: int,
         payload_bytes: int,
         lifetime_ns: int | None = None,
+        topic: str = "",
     ) -> None:
         """Record that this process sent a message.
 
@@ -139,6 +140,7 @@ class EventColumns:
             control_bytes: Size of the ordering metadata, summed over destinations.
             payload_bytes: Size of the payload.
             lifetime_ns: Per-message lifetime, if it differs from the run's.
+            topic: The message's topic, if it is known.
         """
         at = self._at
         mask = self._mask_codes.get(destinations)
@@ -160,6 +162,8 @@ class EventColumns:
         )
         if lifetime_ns is not None:
             self._lifetimes[at // _ROW_BYTES] = lifetime_ns
+        if topic:
+            self._details[at // _ROW_BYTES] = topic
         self._at = at = at + _ROW_BYTES
         if at == self._end:
             self.flush()

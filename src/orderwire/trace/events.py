@@ -149,7 +149,10 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     payload_bytes: int = 0
     """Payload size. For `POST` and `HEAR`, the size of the whole message."""
     detail: str = ""
-    """Free text. For `START`, the `RunSettings` as JSON."""
+    """Free text. For `START`, the `RunSettings` as JSON.
+
+    Optionally, the topic for `SEND`, and the name of the process for `END`.
+    """
     vector_clock: list[int] | None = None
     """Optional vector clock, not sent on the wire: causally preceding sends per process."""
     lifetime_ns: int | None = None

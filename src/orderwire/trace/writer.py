@@ -161,15 +161,16 @@ class Tracer(EventColumns):
             self._taken += count
             self._sink.write(self.take(first))
 
-    def close(self, now: int) -> None:
+    def close(self, now: int, name: str = "") -> None:
         """Record `END` and flush. The sink stays open.
 
         Args:
             now: Local time.
+            name: The name of the process, for the audit's reports.
         """
         if self._open:
             self._open = False
-            self._mark(EventKind.END, now)
+            self._mark(EventKind.END, now, detail=name)
             self.flush()
 
     def _mark(self, kind: EventKind, now: int, **fields: Any) -> None:

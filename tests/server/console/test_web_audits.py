@@ -1,5 +1,8 @@
-"""The console's audits of total-order traces and replication histories."""
+"""The console's audits of traces, replication histories and other systems' logs."""
 
+import asyncio
+from functools import partial
+from itertools import count
 from random import Random
 
 import pyarrow.parquet as pq
@@ -7,7 +10,9 @@ import pytest
 from broker_harness.replication_histories import broken, history
 from confluent_kafka import Producer
 from polling import DEADLINE_S
+from web_harness.console import console
 
+from orderwire import DeltaCausal, Participant, Topic, Trace, Unordered
 from orderwire.audit.replicated.history import write_history
 from orderwire.base import LocalProtocolError
 from orderwire.pipeline.analysis.named_source import NamedTopic
@@ -47,10 +52,82 @@ def test_discovery_and_trace_format_violations_are_drawn(tmp_path):
         table.take([at for at in range(table.num_rows) if at != 20]), tmp_path / "group.parquet"
     )
     result = run_audit(tmp_path)
-    for run, check in (("domain", "D1"), ("domain", "D3"), ("group", "W1")):
+    for run, check, text, title in (
+        ("domain", "D1", "process 0 did not list the live peer", b"process 0: missing"),
+        ("domain", "D3", "at process", b">process "),
+        ("group", "W1", "hole at process 2", b"process 2: hole"),
+    ):
         (row,), _ = result.violations(run, check, 0, 1)
-        assert row["drawable"]
-        assert row["text"].rpartition(": ")[2].encode() in result.diagram(run, check, 0)
+        assert (row["drawable"], text in row["text"]) == (True, True), row
+        assert title in result.diagram(run, check, 0)
+
+
+class SlowPathToCarl:
+    def fate(self, to, data):
+        return [1_000_000_000 if to == 2 else 0]
+
+
+async def chat(order, trace):
+    """Run the tutorial's program, in which an answer can overtake its question."""
+    asked, answered = Topic("chat/questions", order), Topic("chat/answers", order)
+    async with (
+        Participant("ana", wish=0, trace=trace, impairment=SlowPathToCarl()) as ana,
+        Participant("ben", wish=1, trace=trace) as ben,
+        Participant("carl", wish=2, trace=trace) as carl,
+    ):
+        questions, answers = ana.writer(asked), ben.writer(answered)
+        inbox, both = ben.reader(asked), carl.reader("chat/*", order=order)
+        await questions.wait_matched(2)
+        await answers.wait_matched(1)
+        questions.write(b"Is the valve shut?")
+        await inbox.read()
+        answers.write(b"It is.")
+        return [(await both.read()).topic for _ in range(2)]
+
+
+@pytest.mark.network
+def test_the_tutorials_traces_are_valid_current_and_explained_by_name(tmp_path):
+    with (
+        BrokerProcess.start(tmp_path) as broker,
+        console(f"--brokers={broker.address}") as api,
+    ):
+        trace = partial(Trace, brokers=broker.address, topic="trace")
+        asyncio.run(chat(DeltaCausal(lifetime_ms=60_000), trace(run="causal")))
+        first = api.get("audit", source="trace")
+        assert (first["verdict"], first["scope"]["Runs"]) == ("VALID", 2)
+        assert "--no-discovery" not in str(first)
+        assert api.get("audit", source="trace") == first
+        for runs in count(2):  # on a stalled machine, the question can arrive first
+            read = asyncio.run(chat(Unordered(lifetime_ms=60_000), trace(run=f"unordered{runs}")))
+            if read[0] == "chat/answers":
+                break
+        second = api.get("audit", source="trace")
+        assert second["scope"]["Runs"] == 2 * runs
+        (check,) = (each for each in second["checks"] if each["id"] == "O1" and each["violations"])
+        where = {"source": "trace", "run": check["run"], "check": "O1"}
+        (row,) = api.get("audit/violations", **where)["rows"]
+        assert row["text"].startswith(
+            "carl delivered message 0 of ana on chat/questions after message 0 of ben on "
+            "chat/answers"
+        )
+        assert b"carl read ben #0" in api.request("api/audit/diagram", **where)[2]
+
+
+def test_another_systems_log_is_audited_and_a_change_is_noticed(tmp_path, monkeypatch):
+    lines = ["process,event,message", "shop,send,order", "billing,deliver,order"]
+    (path := tmp_path / "shop.csv").write_text("\n".join(lines))
+    assert run_audit(path).summary["verdict"].value == "VALID"
+    versions = [audits.version_of(each) for each in (path, tmp_path)]
+    lines += ["billing,send,paid", "shipping,deliver,paid", "shipping,deliver,order"]
+    path.write_text("\n".join(lines))
+    assert {audits.version_of(each) for each in (path, tmp_path)}.isdisjoint(versions)
+    result = run_audit(tmp_path)
+    (row,), _ = result.violations("log", "O1", 0, 5)
+    assert "line 6: shipping delivered order after paid" in row["text"]
+    assert b"shipping read paid" in result.diagram("log", "O1", 0)
+    monkeypatch.setattr(audits, "LOG_MIB_MAX", 0)
+    with pytest.raises(LocalProtocolError, match="orderwire audit"):
+        run_audit(path)
 
 
 @pytest.mark.network

@@ -6,15 +6,17 @@ from types import SimpleNamespace
 
 import pyarrow.parquet as pq
 import pytest
+from broker_harness.persistent_topics import produce
 from confluent_kafka import Consumer, Producer, TopicPartition
 from loopback import free_members
 from playwright.sync_api import expect
 from polling import DEADLINE_S
-from web_harness.console import console
+from web_harness.console import console, console_in_a_thread
 from web_harness.pages import MARKUP, card
 
 from orderwire import DeltaCausal, Fifo, Persistent, Topic, Trace, Unordered
 from orderwire.server.broker import BrokerProcess
+from orderwire.server.console import messages
 from orderwire.sync import Participant
 from orderwire_lab.generators.synthetic import (
     SyntheticFaults,
@@ -26,6 +28,14 @@ pytestmark = pytest.mark.needs("chromium")
 
 VIEWS = ("topology", "traffic", "brokers", "consumers", "messages?topic=log", "audit")
 VIEWS += ("messages", "brokers?topic=log")
+
+
+def trace_a_message(broker, run):
+    trace = Trace(run=run, brokers=broker, topic="trace")
+    with Participant("traced", domain="traced", trace=trace) as traced:
+        reader = traced.reader(Topic("t", Fifo()))
+        traced.writer(Topic("t", Fifo())).write(b"x")
+        reader.take(DEADLINE_S)
 
 
 @pytest.fixture(scope="module")
@@ -42,12 +52,7 @@ def system(tmp_path_factory):
         assert producer.flush(DEADLINE_S) == 0
         with Consumer({"bootstrap.servers": broker, "group.id": MARKUP}) as consumer:
             consumer.commit(offsets=[TopicPartition("log", 0, 13)], asynchronous=False)
-        with Participant(
-            "traced", domain="traced", trace=Trace(run="r", brokers=broker, topic="trace")
-        ) as traced:
-            reader = traced.reader(Topic("t", Fifo()))
-            traced.writer(Topic("t", Fifo())).write(b"x")
-            reader.take(DEADLINE_S)
+        trace_a_message(broker, "first")
         ana, ben = (stack.enter_context(Participant(name)) for name in ("ana", MARKUP))
         for number in range(12):
             ana.writer(Topic(f"{MARKUP}/{number}", Fifo(domain=MARKUP)))
@@ -113,7 +118,7 @@ def test_a_volatile_topic_is_followed_from_the_topology(page, system):
     page.get_by_label("Key equals").fill("boiler")
     page.get_by_role("button", name="Follow").click()
     expect(page.get_by_text("The brokers store no topic")).to_be_visible()
-    expect(page.locator(".feed")).to_contain_text("0 shown")
+    expect(card(page, f"{MARKUP}/heat")).to_contain_text("0 shown")
     while not page.locator("summary").count():
         writer.write(b"other", key="pump")
         writer.write(b'{"note":"%s"}' % MARKUP.encode(), key="boiler")
@@ -126,15 +131,53 @@ def test_a_volatile_topic_is_followed_from_the_topology(page, system):
     writer.close()
 
 
-def test_a_followed_pattern_names_the_persistent_topics_that_it_omits(page, system):
+def test_a_followed_pattern_shows_persistent_and_volatile_topics(page, system):
     with (
         Participant("monitor", brokers=system.broker, restarted=False) as monitor,
         console(f"--brokers={system.broker}") as api,
     ):
-        monitor.writer(Topic("plant/alarms", Fifo(), durability=Persistent()))
-        page.goto(api.url + "#messages?topic=plant/**")
-        note = page.locator(".note", has=page.get_by_role("link", name="plant/alarms"))
-        expect(note).to_contain_text("Persistent topics are not shown or counted here")
+        monitor.writer(Topic("plant/alarms", Fifo(), durability=Persistent())).write(b"1")
+        page.goto(api.url + "#messages?topic=plant/**&follow=1")
+        topics = page.locator("summary > :first-child")
+        expect(topics).to_have_text(["plant/alarms"])
+        monitor.writer(Topic("plant/added", Fifo(), durability=Persistent())).write(b"2")
+        expect(topics).to_have_text(["plant/added", "plant/alarms"])
+        monitor.writer(Topic("plant/heat", Fifo())).write(b"3")
+        expect(topics).to_have_text(["plant/heat", "plant/added", "plant/alarms"])
+
+
+def test_a_search_continues_by_itself_and_says_that_it_is_unfinished(page, system, monkeypatch):
+    records = [{"value": b'{"bar":%d.5}' % number} for number in range(200)]
+    produce(system.broker, "pressure", records)
+    monkeypatch.setattr(messages, "SEARCH_S", 0)  # each request then reads 25 offsets
+    held = []
+    with console_in_a_thread(system.broker) as url:
+        page.route("**/api/messages?*start=before*", lambda route: held.append(route), times=1)
+        page.goto(url + '#messages?topic=pressure&q="bar": 7.5')
+        expect(page.locator(".banner")).to_contain_text("25 of 200 offsets")
+        expect(page.get_by_text("No messages")).to_have_count(0)
+        while not held:
+            page.wait_for_timeout(20)
+        held[0].continue_()
+        expect(page.locator("summary")).to_contain_text(['{ "bar": 7.5 }'])
+        expect(page.locator(".banner")).to_have_count(0)
+        page.goto("about:blank")
+
+
+def test_numbers_keep_the_digits_that_distinguish_them(page, system):
+    page.goto(system.url)
+    script = "async cases => { const { number } = await import('./static/elements.js');"
+    script += "return cases.map(([value, ...others]) => number(value, others)); }"
+    cases = {
+        (12345.805123, 12345.62, 12346.05): "12,345.805",
+        (48.137195,): "48.137195",
+        (0.1 + 0.2,): "0.3",
+        (100 / 3, 0, 100): "33.3333",
+        (123456789012, 0): "123,456,789,012",
+        (3.4028235e38,): "3.4028235e38",
+        (-1.5e-9,): "-1.5e-9",
+    }
+    assert page.evaluate(script, [*map(list, cases)]) == list(cases.values())
 
 
 def test_a_followed_persistent_message_leads_to_its_causes_and_effects(page, system):
@@ -154,7 +197,8 @@ def test_a_followed_persistent_message_leads_to_its_causes_and_effects(page, sys
         second.writer(answered).write(b"because")
     expect(page.locator("summary")).to_have_count(2)
     page.locator("summary").first.click()
-    expect(page.locator("dl")).to_contain_text(f"Writer{MARKUP}Sequence2")
+    expect(page.locator("dl")).to_contain_text(f"Writer{MARKUP}Partition / offset0 / 1 in")
+    expect(page.locator("dl")).to_contain_text("Sequence2")
     page.set_viewport_size({"width": 390, "height": 800})
     page.get_by_role("link", name="Show causes and effects").click()
     expect(page.locator(".event samp")).to_have_text(["earlier", MARKUP, "because"])
@@ -204,7 +248,7 @@ def test_the_fleet_page_shows_a_participant_and_its_name_as_text(page, system, t
 def test_each_violation_has_a_diagram(page, system):
     page.goto(system.url + "#audit")
     expect(page.locator(".tile").first).to_contain_text("INVALID")
-    for title, text in (("integrity", "missing"), ("causal order", "delivered m")):
+    for title, text in (("integrity", "nor reported it lost"), ("causal order", "delivered message")):
         page.locator("tr", has_text=title).get_by_role("button").click()
         expect(page.locator(".violation h3").first).to_contain_text(text)
         for violation in page.locator(".violation").all():
@@ -213,6 +257,11 @@ def test_each_violation_has_a_diagram(page, system):
     page.get_by_role("button", name="Audit", exact=True).click()
     expect(card(page, "trace").locator("tr", has_text="FIFO order")).to_contain_text("VALID")
     expect(page.locator(".violation")).to_have_count(0)
+    runs = page.locator(".tile", has_text="Runs").locator("strong")
+    expect(runs).to_have_text("2")
+    trace_a_message(system.broker, "second")
+    expect(runs).to_have_text("4")
+    expect(page.locator(".banner")).to_have_count(0)
 
 
 def test_no_view_overflows_a_phone(page, system):

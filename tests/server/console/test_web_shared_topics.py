@@ -104,3 +104,15 @@ def test_ros_fields_and_bare_numbers_become_series(system):
     assert series("fleet/r1/pose", "position.y") == ({}, 60)
     both = {"fleet/r1/heat": list(range(60)), "fleet/r2/heat": [None, *range(-1, -60, -1)]}
     assert series("fleet/*/heat", "(value)") == (both, 1)
+
+
+def test_names_and_patterns_may_be_written_as_in_mqtt(system):
+    assert page(system, "fleet/+/heater")["found_names"] == ["fleet/r1/heater"]
+    found = page(system, "fleet/hall 1/#")
+    assert (words(found), [row["key"]["text"] for row in found["rows"]]) == (
+        ["1", "2"],
+        ["left", "right"],
+    )
+    assert words(page(system, "fleet/#", q="hall 1")) == ["1", "2"]
+    assert sorted(words(page(system, "+/moved"))) == ["after", "before"]
+    assert "each wildcard as a whole level" in page(system, "+/r#")["error"]

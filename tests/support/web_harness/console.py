@@ -8,9 +8,13 @@ from contextlib import contextmanager
 from urllib.error import HTTPError
 from urllib.parse import urlencode
 
+from anyio.from_thread import start_blocking_portal
 from polling import DEADLINE_S
 from process_harness.servers import serving
 
+from orderwire.messaging.discovery.domain_settings import DomainSettings
+from orderwire.server.console import server
+from orderwire.server.console.app import ConsoleSettings
 from orderwire_lab.chaos.waiting import attempts
 
 CHROMIUM_FLAGS = [
@@ -28,6 +32,17 @@ CHROMIUM_FLAGS = [
 def console(*options):
     with serving("web", "--listen=127.0.0.1:0", *options) as printed:
         yield Api(printed["url"])
+
+
+@contextmanager
+def console_in_a_thread(brokers):
+    """Yield the URL of a console in this process, whose limits a test can patch."""
+    settings = ConsoleSettings(
+        discovery=DomainSettings(domain="none", observer=True), brokers=brokers
+    )
+    served = server.serving(settings, "127.0.0.1:0", ["127.0.0.1"], None)
+    with start_blocking_portal() as portal, portal.wrap_async_context_manager(served) as address:
+        yield f"http://{address}/"
 
 
 class Api:

@@ -3,7 +3,6 @@
 import pytest
 from playwright.sync_api import expect
 from polling import DEADLINE_S
-
 from web_harness.console import chromium
 
 MARKUP = "<img/src=x/onerror=alert(1)>"

@@ -246,7 +246,6 @@ def conclude_discovery(
         elif reason and check == "D1" and not len(facts.stretches):
             reason = (
                 "membership was never stable long enough to check convergence; trace a longer run"
-                " or pass --no-discovery"
             )
         promised = check in promises or check == "W1"
         checks.append(check_report(check, found.get(check), reason, promised=promised))

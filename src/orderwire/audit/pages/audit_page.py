@@ -23,7 +23,7 @@ from orderwire.audit.kernels.columns import (
     Columns,
     columns_of,
 )
-from orderwire.audit.kernels.lives import lined_up, lives_of
+from orderwire.audit.kernels.lives import LIFE_BITS, lined_up, lives_of
 from orderwire.audit.kernels.matching import match
 from orderwire.audit.kernels.replay import replay_order, steps_of
 from orderwire.audit.kernels.wellformed import drop_repeats
@@ -39,6 +39,7 @@ from orderwire.audit.pages.space_time import (
 from orderwire.audit.pages.style import ALARM, GREY, ORDERED, styled
 from orderwire.audit.replicated.audit import HistoryCheck
 from orderwire.audit.report import DISCOVERY_CHECKS, CheckReport, RunReport
+from orderwire.audit.sentences import Names
 from orderwire.base import GROUP_SIZE_MAX, NS_PER_S
 from orderwire.trace.events import Event, EventKind
 
@@ -177,7 +178,7 @@ def _draw_events(source: TraceSource, violation: Mapping[str, Any]) -> Figure | 
 
 
 def draw_violation(
-    source: TraceSource, run: RunReport, violation: Mapping[str, Any]
+    source: TraceSource, run: RunReport, violation: Mapping[str, Any], names: Names | None = None
 ) -> Figure | None:
     """Draw one of a trace's `example_rows`. Return None if its events are missing."""
     if not is_about_message(violation):
@@ -193,7 +194,14 @@ def draw_violation(
     if is_inversion:
         traced = min(int(columns.process.max()) + 1, GROUP_SIZE_MAX)
         members = settings.members if settings else traced
-        return Diagrams(columns, [f"process {at}" for at in range(members)]).draw(violation)
+        known = [" or ".join(dict.fromkeys((names or {}).get(at, ()))) for at in range(members)]
+        named = [name or f"process {at}" for at, name in enumerate(known)]
+
+        def label(key: MessageKey) -> str:
+            name = known[key.source] if key.source in range(members) else ""
+            return f"{name} #{key.number % (1 << LIFE_BITS)}" if name else str(key)
+
+        return Diagrams(columns, named, label).draw(violation)
     key = MessageKey(violation["source"], violation["number"])
     same = (columns.source == key.source) & (columns.number == key.number)
     rows = np.flatnonzero(same & np.isin(columns.kind, (SEND, DELIVER, DISCARD)))

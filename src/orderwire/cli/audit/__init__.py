@@ -217,7 +217,7 @@ def command(
         else:
             report, logged = _in_one_process(found, options, violations_file), check_log(None)
         if no_discovery:
-            report = combine([run for run in report.runs if not _is_discovery(run)])
+            report = combine([run for run in report.runs if not run.is_discovery])
         if logged:
             report = replace(report, verdict=worst([report.verdict, logged.verdict]))
         violated = any(check.examples for run in report.runs for check in run.checks)
@@ -250,10 +250,6 @@ def _reject(options: dict[str, Any], what: str) -> None:
     for name, given in options.items():
         if given:
             raise click.UsageError(f"--{name.replace('_', '-')} does not apply to {what}")
-
-
-def _is_discovery(run: RunReport) -> bool:
-    return run.settings is not None and run.settings.algorithm == NO_ORDER
 
 
 def _audit_histories(
@@ -348,6 +344,8 @@ def _print(
             for example in check.examples[:2]:
                 text = describe(example, (names or {}).get(run.run_id, {}))
                 console.print(f"  {check.id} ({check.title}): {text}", style="dim", soft_wrap=True)
+        if run.is_discovery and run.verdict is Verdict.UNKNOWN:
+            console.print("  to leave this run out, pass --no-discovery")
     if log is not None:
         _print_log(log)
     style = _STYLES[report.verdict]

@@ -49,8 +49,9 @@ _CLIENT = {
 class LagReporter:
     """A context manager around one run of an ingest."""
 
-    def __init__(self, source: TopicSource, *, follows: bool) -> None:
+    def __init__(self, source: TopicSource, poll_s: float | None, *, follows: bool) -> None:
         self._source = source
+        self._poll_s = poll_s if follows else None
         self._follows = follows
         self._planners: dict[str, Planner] = {}
         self._senders: dict[str, _Sender] = {}
@@ -79,9 +80,11 @@ class LagReporter:
             if (sender := self._senders.get(name)) is not None:
                 sender.offsets = offsets or sender.offsets
                 sender.caught_up_at = caught_up_at
+                sender.updated_at = time.monotonic()
                 sender.state = "waiting" if outage else "running"
             elif offsets:
-                sender = _Sender(self._source, GROUP_PREFIX + name, offsets, caught_up_at)
+                group = GROUP_PREFIX + name
+                sender = _Sender(self._source, group, offsets, caught_up_at, self._poll_s)
                 sender.start()
                 self._senders[name] = sender
 
@@ -103,15 +106,22 @@ class _Sender(Thread):
     """Commits its public attributes to one group: at once, then periodically, and at the end."""
 
     def __init__(
-        self, source: TopicSource, group: str, offsets: Offsets, caught_up_at: float
+        self,
+        source: TopicSource,
+        group: str,
+        offsets: Offsets,
+        caught_up_at: float,
+        poll_s: float | None,
     ) -> None:
         super().__init__(name="orderwire-ingest-lag", daemon=True)
         self.offsets = offsets
         self.caught_up_at = caught_up_at
+        self.updated_at = time.monotonic()
         self.state: IngestState = "running"
         self.ending = Event()
         self._source = source
         self._group_id = group
+        self._poll_s = poll_s
         self._started_ms = int(time.time() * 1_000)
         self._number = 0
         self._sent: Mapping[TopicPartition, int] = {}
@@ -135,8 +145,16 @@ class _Sender(Thread):
         now = time.time()
         self._number += 1
         behind_ms = max(0, int((now - self.caught_up_at) * 1_000))
+        idle_s = 0 if self._poll_s is None else time.monotonic() - self.updated_at
         return IngestHeartbeat(
-            1, self._started_ms, self._number, int(now * 1_000), behind_ms, self.state
+            1,
+            self._started_ms,
+            self._number,
+            int(now * 1_000),
+            behind_ms,
+            self.state,
+            interval_ms=int((self._poll_s or 0) * 1_000),
+            idle_ms=int(idle_s * 1_000),
         )
 
     def _send(self, consumer: Consumer) -> None:

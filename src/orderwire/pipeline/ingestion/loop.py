@@ -168,7 +168,9 @@ class IngestLoop:
         """Whether a table may still lack earlier records. The next poll then starts at once."""
         self._has_connected = False
         """Whether a step has succeeded in this run. `outage_of` depends on that."""
-        self._lag_reporter = LagReporter(self.options.source, follows=self.options.follows)
+        self._lag_reporter = LagReporter(
+            self.options.source, self._poll_s, follows=self.options.follows
+        )
 
     def run(self, *work: tuple[WantedTopics, Destination]) -> None:
         """Ingest each selection of topics into its destination. Raises PipelineError."""

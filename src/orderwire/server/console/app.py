@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 from starlette.applications import Starlette
@@ -17,14 +17,15 @@ from starlette.responses import FileResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from orderwire.base import LocalProtocolError, OrderwireError
-from orderwire.base.caches import trim
+from orderwire.base import OrderwireError
+from orderwire.base.names import decode
 from orderwire.messaging.discovery.domain_settings import DomainSettings
 from orderwire.net.monitoring.families import Family
 from orderwire.records.schema_topic import LogSchemas
 from orderwire.records.schemas import Schema, SchemaError
+from orderwire.server.console.audit_routes import AuditRoutes
 from orderwire.server.console.causality import CauseSearch, read_causality
-from orderwire.server.console.client import ConsoleBrokers
+from orderwire.server.console.client import ConsoleBrokers, NoBrokersError
 from orderwire.server.console.cluster import ClusterOverview, read_settings
 from orderwire.server.console.fleet.lakes import Lakes, lake_families
 from orderwire.server.console.fleet.metrics import fleet_families
@@ -32,6 +33,7 @@ from orderwire.server.console.fleet.watch import FleetWatch
 from orderwire.server.console.following import FollowRequest, MessagePoller
 from orderwire.server.console.gauges.selection import GaugeSelection
 from orderwire.server.console.gauges.watch import Gauges
+from orderwire.server.console.health import health
 from orderwire.server.console.log import NoSuchTopicError
 from orderwire.server.console.logins import Logins
 from orderwire.server.console.messages import MessageSelection, read_page, read_value
@@ -40,20 +42,15 @@ from orderwire.server.console.polling import (
     METRICS_POLL_S,
     PolledSource,
     Poller,
-    PollResult,
     Row,
     UnavailableError,
 )
+from orderwire.server.console.requests import Page, json_response, parse
 from orderwire.server.console.rows import Headers, SchemaOf
 from orderwire.server.console.series import Charted, read_series
 from orderwire.server.console.tables.routes import TableRoutes
 
-if TYPE_CHECKING:
-    from orderwire.server.console.audits import HistoryAudit, TraceAudit
-
 STATIC = Path(__file__).with_name("static")
-AUDITS_MAX = 4
-"""Audit results that are kept in memory."""
 READERS_MAX = 4
 """Message requests that are served at a time."""
 _FROM_BROKERS: dict[str, Callable[[ConsoleBrokers], PolledSource]] = {
@@ -63,7 +60,6 @@ _FROM_BROKERS: dict[str, Callable[[ConsoleBrokers], PolledSource]] = {
 
 T = TypeVar("T")
 Q = TypeVar("Q")
-_Index = Annotated[int, msgspec.Meta(ge=0, lt=2**31)]
 
 
 class ConsoleSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -88,12 +84,7 @@ class ConsoleSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     passed to the brokers, whose ACLs the tables would bypass."""
 
 
-class _Page(msgspec.Struct, kw_only=True):
-    page: _Index = 0
-    size: Annotated[int, msgspec.Meta(ge=1, le=1_000)] = 25
-
-
-class _TableQuery(_Page, kw_only=True):
+class _TableQuery(Page, kw_only=True):
     q: str = ""
     sort: str = ""
     """A column, descending if it starts with a minus."""
@@ -104,47 +95,22 @@ class _TableQuery(_Page, kw_only=True):
     source: str | None = None
 
 
-class _AuditQuery(_Page, kw_only=True):
-    source: str
-    """One of `ConsoleSettings.audits`, or else a topic."""
-    again: bool = False
-    run: str = ""
-    check: str = ""
-    index: _Index = 0
-
-
-class _KafkaTopic(msgspec.Struct):
-    topic: Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9._-]{1,249}$")]
-
-
-def _json(content: Any, status: int = 200) -> Response:
-    return Response(msgspec.json.encode(content), status, media_type="application/json")
-
-
 async def _ping(_: Request) -> Response:
-    return _json({})
+    return json_response({})
 
 
 def _failure(_: Request, error: Exception) -> Response:
     if isinstance(error, HTTPException):
-        return _json({"error": error.detail}, error.status_code)
-    if isinstance(error, NoSuchTopicError):
-        return _json({"error": str(error), "unknown_topic": True}, 400)
-    return _json(
-        {"error": str(error)}, 503 if isinstance(error, UnavailableError | OSError) else 400
-    )
-
-
-def _parse(values: Mapping[str, str], kind: type[T]) -> T:
-    try:
-        return msgspec.convert(dict(values), kind, strict=False)
-    except msgspec.ValidationError as error:
-        raise LocalProtocolError(f"invalid request: {error}") from None
+        return json_response({"error": error.detail}, error.status_code)
+    status = 503 if isinstance(error, UnavailableError | OSError) else 400
+    if isinstance(error, NoSuchTopicError | NoBrokersError):
+        return json_response({"error": str(error), "unknown_topic": True}, status)
+    return json_response({"error": str(error)}, status)
 
 
 def _contains(value: object, text: str) -> bool:
     if isinstance(value, str):
-        return text in value.casefold()
+        return text in value.casefold() or ("%" in value and text in decode(value).casefold())
     parts = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
     return any(_contains(part, text) for part in parts)
 
@@ -194,7 +160,6 @@ class Console:
         self._pollers: dict[tuple[str, str | None], Poller] = {}
         """By source and principal."""
         self._gauges: Gauges | None = None
-        self._audits: dict[tuple[str | None, str], TraceAudit | HistoryAudit] = {}
         self._logins = Logins(
             settings.users,
             settings.table_users,
@@ -203,9 +168,10 @@ class Console:
             settings.discovery.address,
         )
         self._reading = ThreadPoolExecutor(READERS_MAX)
-        self._auditing = ThreadPoolExecutor(1)  # Matplotlib's settings are global
+        self._audits = AuditRoutes(settings.audits, settings.client_config, self._logins)
         self._tables = TableRoutes(settings.lakes, self._logins.may_see_tables)
-        self._lakes = Poller(Lakes(settings.lakes))
+        self._gap_counts = Lakes(settings.lakes)
+        self._lakes = Poller(self._gap_counts)
         self._no_lakes = Poller(Lakes(()))
         plotly = _plotly()
         cached = {"Cache-Control": "private, max-age=3600"}
@@ -220,6 +186,7 @@ class Console:
                 ),
                 Mount("/static", StaticFiles(directory=STATIC)),
                 Route("/api/ping", _ping),
+                Route("/api/health", self._health),
                 Route("/api/messages", partial(self._decoded, MessageSelection, read_page)),
                 Route("/api/messages/value", self._value),
                 Route("/api/messages/series", partial(self._decoded, Charted, read_series)),
@@ -231,10 +198,11 @@ class Console:
                 Route("/api/tables", self._lake_tables),
                 Route("/api/tables/csv", self._tables.download),
                 Route("/api/tables/{reader}", self._lake_table),
-                Route("/api/audit/sources", lambda _: _json(settings.audits)),
-                Route("/api/audit", self._audit),
-                Route("/api/audit/violations", self._violations),
-                Route("/api/audit/diagram", self._diagram),
+                Route("/api/audit/sources", lambda _: json_response(settings.audits)),
+                Route("/api/audit", self._audits.summary),
+                Route("/api/audit/version", self._audits.version),
+                Route("/api/audit/violations", self._audits.violations),
+                Route("/api/audit/diagram", self._audits.diagram),
                 Route("/api/{source}", self._summary),
                 Route("/api/{source}/{table}", self._table),
             ],
@@ -243,8 +211,8 @@ class Console:
 
     async def close(self) -> None:
         """Leave discovery and disconnect from the brokers."""
-        for pool in (self._reading, self._auditing):
-            pool.shutdown(wait=False, cancel_futures=True)
+        self._reading.shutdown(wait=False, cancel_futures=True)
+        self._audits.close()
         self._tables.close()
         if self._gauges is not None:
             self._gauges.stop()
@@ -280,6 +248,7 @@ class Console:
         if source == "live":
             return self._participants
         if source == "lakes":
+            self._gap_counts.watch()
             return self._lakes if self._logins.may_see_tables(user) else self._no_lakes
         if source not in _FROM_BROKERS:
             raise HTTPException(404)
@@ -288,28 +257,41 @@ class Console:
             self._pollers[key] = Poller(_FROM_BROKERS[source](self._logins.brokers(user)))
         return self._pollers[key]
 
-    async def _snapshot(self, request: Request) -> PollResult:
-        return await self._poller(request.path_params["source"], request.user).latest()
+    async def _health(self, request: Request) -> Response:
+        user = request.user
+        cluster, fleet, lakes = await asyncio.gather(
+            self._poller("cluster", user).reading(),
+            self._poller("fleet", user).reading(),
+            self._poller("lakes", user).latest(),
+        )
+        is_hidden = bool(self._settings.lakes) and not self._logins.may_see_tables(user)
+        has_acls = self._logins.principal(user) is not None
+        return json_response(
+            health(cluster, fleet, None if is_hidden else lakes, has_acls=has_acls)
+        )
 
     async def _summary(self, request: Request) -> Response:
-        return _json((await self._snapshot(request)).summary)
+        poller = self._poller(request.path_params["source"], request.user)
+        return json_response((await poller.latest()).summary, age_s=poller.age_s)
 
     async def _table(self, request: Request) -> Response:
-        query = _parse(request.query_params, _TableQuery)
-        rows = (await self._snapshot(request)).tables.get(request.path_params["table"])
+        query = parse(request.query_params, _TableQuery)
+        poller = self._poller(request.path_params["source"], request.user)
+        rows = (await poller.latest()).tables.get(request.path_params["table"])
         if rows is None:
             raise HTTPException(404)
-        return _json(await asyncio.to_thread(_select, rows, query))
+        age_s = poller.age_s
+        return json_response(await asyncio.to_thread(_select, rows, query), age_s=age_s)
 
     async def _read(self, request: Request, read: Callable[[Row, MessageSelection], T]) -> T:
-        selection = _parse(request.query_params, MessageSelection)
+        selection = parse(request.query_params, MessageSelection)
         settings = await self._logins.brokers(request.user).settings()
         return await asyncio.wrap_future(self._reading.submit(read, settings, selection))
 
     async def _decoded(
         self, kind: type[Q], read: Callable[[Row, Q, SchemaOf], Row], request: Request
     ) -> Response:
-        query = _parse(request.query_params, kind)
+        query = parse(request.query_params, kind)
         settings = await self._logins.brokers(request.user).settings()
         schemas = LogSchemas(settings)
         schemas.known = self._schemas.setdefault(self._logins.principal(request.user), {})
@@ -323,20 +305,20 @@ class Console:
                 failed = True
                 return None
 
-        return _json(
+        return json_response(
             await asyncio.wrap_future(self._reading.submit(read, settings, query, schema_of))
         )
 
     async def _topic_settings(self, request: Request) -> Response:
-        return _json(await self._read(request, read_settings))
+        return json_response(await self._read(request, read_settings))
 
     async def _live(self, request: Request) -> Response:
         settings = self._settings
         granted = tuple(text for user, text in settings.follow if user in (None, request.user))
         if not settings.follow and settings.discovery.credentials is None:
             granted = ("**",)
-        return _json(
-            await self._follower.read(_parse(request.query_params, FollowRequest), granted)
+        return json_response(
+            await self._follower.read(parse(request.query_params, FollowRequest), granted)
         )
 
     async def _value(self, request: Request) -> Response:
@@ -347,57 +329,7 @@ class Console:
         )
 
     async def _lake_tables(self, request: Request) -> Response:
-        return _json(await self._tables.listing(request))
+        return json_response(await self._tables.listing(request))
 
     async def _lake_table(self, request: Request) -> Response:
-        return _json(await self._tables.read(request))
-
-    async def _audited(
-        self, request: Request, use: Callable[["TraceAudit | HistoryAudit", _AuditQuery], T]
-    ) -> T:
-        query = _parse(request.query_params, _AuditQuery)
-        client = None
-        if query.source not in self._settings.audits:
-            _parse({"topic": query.source}, _KafkaTopic)
-            client = await self._logins.brokers(request.user).settings()
-        result = partial(self._result, self._logins.principal(request.user), query, client)
-        return await asyncio.wrap_future(self._auditing.submit(lambda: use(result(), query)))
-
-    def _result(
-        self, user: str | None, query: _AuditQuery, client: Row | None
-    ) -> "TraceAudit | HistoryAudit":
-        from orderwire.pipeline.analysis.named_source import NamedTopic, named_source
-        from orderwire.server.console.audits import run_audit
-
-        result = self._audits.pop((user, query.source), None)
-        if result is None or query.again:
-            if client is None:
-                result = run_audit(named_source(query.source, self._settings.client_config))
-            else:
-                more = {key: value for key, value in client.items() if isinstance(value, str)}
-                result = run_audit(NamedTopic(query.source, more.pop("bootstrap.servers"), more))
-        self._audits[user, query.source] = result
-        trim(self._audits, AUDITS_MAX)
-        return result
-
-    async def _audit(self, request: Request) -> Response:
-        return _json(await self._audited(request, lambda result, _: result.summary))
-
-    async def _violations(self, request: Request) -> Response:
-        def page(result: "TraceAudit | HistoryAudit", query: _AuditQuery) -> Row:
-            start = query.page * query.size
-            rows, total = result.violations(query.run, query.check, start, query.size)
-            return {"rows": rows, "total": total, "page": query.page}
-
-        return _json(await self._audited(request, page))
-
-    async def _diagram(self, request: Request) -> Response:
-        svg = await self._audited(
-            request, lambda result, q: result.diagram(q.run, q.check, q.index)
-        )
-        if svg is None:
-            raise HTTPException(404, "the trace does not hold the events of this violation")
-        policy = {
-            "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; sandbox"
-        }
-        return Response(svg, headers=policy, media_type="image/svg+xml")
+        return json_response(await self._tables.read(request))

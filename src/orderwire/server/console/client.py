@@ -16,8 +16,12 @@ from orderwire.server.console.polling import UnavailableError
 REQUEST_S = 5.0
 _RESOLVE_S = 1.0
 
-_CLIENT_LOG = logging.getLogger(f"{__name__}.librdkafka")
-_CLIENT_LOG.disabled = True  # it repeats every failed connection, which the page shows
+CLIENT_LOG = logging.getLogger(f"{__name__}.librdkafka")
+CLIENT_LOG.disabled = True  # it repeats every failed connection, which the page shows
+
+
+class NoBrokersError(UnavailableError):
+    """The deployment has no brokers, as with plain publish/subscribe."""
 
 
 class ConsoleBrokers:
@@ -37,7 +41,7 @@ class ConsoleBrokers:
                 found = await resolve(address, _RESOLVE_S, tcp=False)
                 servers = address if found.hosts else found.brokers
         if not servers:
-            raise UnavailableError(
+            raise NoBrokersError(
                 "no brokers are known; run `orderwire up`, or start the console with --brokers"
             )
         return {
@@ -45,7 +49,7 @@ class ConsoleBrokers:
             **self._config,
             "bootstrap.servers": servers,
             "allow.auto.create.topics": False,
-            "logger": _CLIENT_LOG,
+            "logger": CLIENT_LOG,
         }
 
 

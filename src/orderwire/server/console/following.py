@@ -28,10 +28,10 @@ from orderwire.messaging.discovery.peers import means
 from orderwire.messaging.flow.tap import PATTERNS_MAX, TapRequest, TapResponse
 from orderwire.messaging.permissions import allows
 from orderwire.records.schemas import Schema, SchemaError
-from orderwire.server.console.messages import FilterText, TopicName
+from orderwire.server.console.messages import FilterText, TopicName, name_of
 from orderwire.server.console.observer import ObservedMember, Observer
 from orderwire.server.console.polling import Row, UnavailableError
-from orderwire.server.console.rows import Content
+from orderwire.server.console.rows import Content, SearchText
 
 POLL_S = 0.25
 IDLE_S = 5.0
@@ -106,7 +106,7 @@ class MessagePoller:
 
     async def read(self, wanted: FollowRequest, granted: tuple[str, ...]) -> Row:
         """Return the latest messages that match `granted` too. Raises OrderwireError."""
-        Pattern(pattern := wanted.topic)
+        Pattern(pattern := name_of(wanted.topic))
         if not any(overlap(pattern, each) for each in granted):
             raise LocalProtocolError(
                 f"this console may not show the live messages of {pattern!r} to you; start it with "
@@ -221,14 +221,14 @@ class MessagePoller:
 
 
 def _rows(messages: list[_Message], wanted: FollowRequest, granted: tuple[str, ...]) -> list[Row]:
-    key, text, rows = wanted.key.encode(), wanted.q.casefold(), list[Row]()
+    key, text, rows = wanted.key.encode(), SearchText(wanted.q), list[Row]()
     for each in sorted(messages, key=lambda each: (each.stamp, each.number), reverse=True):
         if len(rows) == PAGE_MESSAGES:
             break
         if not allows(granted, each.topic) or (key and each.content.key != key):
             continue
-        if not text or each.content.has_text(text):
+        if not wanted.q or each.content.has_text(text):
             time_ms = each.stamp // NS_PER_MS
             source = {"topic": each.topic, "writer": each.writer, "time_ms": time_ms}
-            rows.append(each.content.row() | source)
+            rows.append(each.content.row() | source | {"number": each.number})
     return rows[::-1]

@@ -8,8 +8,9 @@ from typing import Any, TypeAlias
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaException, TopicPartition
 
 from orderwire.base import LocalProtocolError
+from orderwire.base.names import overlap
 from orderwire.kafka.clients.reader import KafkaReader, key_of, raise_error
-from orderwire.records.names import ALIASES_TOPIC, kafka_name
+from orderwire.records.names import ALIASES_TOPIC, kafka_name, parse_shared, topic_name
 from orderwire.records.shared_topics import SharedName
 from orderwire.server.console.client import REQUEST_S, ConsoleClient
 from orderwire.server.console.polling import UnavailableError
@@ -17,6 +18,7 @@ from orderwire.server.console.polling import UnavailableError
 READ_S = 20.0
 """Longest wait for the next record of a range."""
 ALIASES_MAX = 100_000
+PATTERN_TOPICS_MAX = 256
 _QUICK_S = 0.1
 
 Partition: TypeAlias = tuple[str, int]
@@ -86,22 +88,40 @@ class LogConsumer:
         return found
 
     def find_all(self, name: str) -> tuple[list[Any], list[str]]:
-        """Like `find`, followed by the shared Kafka topics that may hold this name.
-
-        Also returns the names of the shared ones.
-        """
+        """Return the Kafka topics of a name or pattern, and the names of the shared ones."""
+        wanted = SharedName(name)
         found = []
-        with suppress(LocalProtocolError):
-            found.append(self.find(name))
+        if wanted.is_pattern:
+            found = self._matching(name)
+        else:
+            with suppress(LocalProtocolError):
+                found.append(self.find(name))
         if found and found[0].topic == name:
             return found, []
         shared = []
-        for topic in SharedName(name).kafka_topics(self.aliases()):
+        for topic in wanted.kafka_topics(self.aliases()):
             metadata = self._client.metadata(topic).topics[topic]
             if metadata.error is None and all(each.topic != topic for each in found):
                 found.append(metadata)
                 shared.append(topic)
         return found or [self.find(name)], shared
+
+    def _matching(self, pattern: str) -> list[Any]:
+        """Return the Kafka topics that each store one topic of a pattern."""
+        aliases = self.aliases()
+        stored = self.topics()
+        names = {topic_name(each): each for each in stored.keys() - aliases.values()} | aliases
+        matching = {
+            topic
+            for name, topic in names.items()
+            if name and not parse_shared(name) and topic in stored and overlap(pattern, name)
+        }
+        if len(matching) > PATTERN_TOPICS_MAX:
+            raise LocalProtocolError(
+                f"{pattern!r} matches {len(matching):,} Kafka topics, but the console reads at "
+                f"most {PATTERN_TOPICS_MAX} at once; enter a narrower pattern"
+            )
+        return [stored[each] for each in sorted(matching) if stored[each].error is None]
 
     def offsets(self, partitions: Iterable[Partition], time_ms: int) -> dict[Partition, int]:
         """Return the first offset with at least this timestamp, where there is one."""

@@ -10,12 +10,21 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 import msgspec
 
 from orderwire.base import LocalProtocolError
+from orderwire.base.names import is_name
+from orderwire.base.names import topic_name as bridged_name
+from orderwire.recorder.mqtt.names import pattern_of
 from orderwire.records.names import parse_shared, split_key, topic_name
 from orderwire.records.shared_topics import SharedName
 from orderwire.server.console.log import LogConsumer, Partition, opened
 from orderwire.server.console.numbers import numeric_fields
 from orderwire.server.console.polling import Row, UnavailableError
-from orderwire.server.console.rows import SchemaOf, content_of, record_row, shared_topic_of
+from orderwire.server.console.rows import (
+    SchemaOf,
+    SearchText,
+    content_of,
+    record_row,
+    shared_topic_of,
+)
 
 PAGE_MESSAGES = 25
 SEARCH_S = 2.0
@@ -32,7 +41,7 @@ class MessageSelection(msgspec.Struct, frozen=True, kw_only=True):
     """The messages to read."""
 
     topic: TopicName
-    """A Kafka topic, a persistent topic, or a pattern of the topics in shared Kafka topics."""
+    """A Kafka topic, a persistent topic, or a pattern; see `name_of`."""
     partition: Annotated[int, msgspec.Meta(ge=0, lt=2**31)] | Literal["all"] = 0
     start: Literal["latest", "earliest", "offset", "time", "before", "follow"] = "latest"
     """`follow` reads the latest messages, but none before the position."""
@@ -45,6 +54,8 @@ class MessageSelection(msgspec.Struct, frozen=True, kw_only=True):
     """Only messages with exactly this key."""
     q: FilterText = ""
     """Only messages that contain this text, in any case."""
+    size: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    """Fewer messages than a whole page, to continue one."""
 
 
 class _Match(NamedTuple):
@@ -157,6 +168,13 @@ def _positions(
     return [min(max(at, offsets.start), offsets.stop) for at, offsets in pairs]
 
 
+def name_of(given: str) -> str:
+    """Return the topic or pattern that a user means, who may write it as in MQTT."""
+    if {"*", "**", "+", "#"}.isdisjoint(given.split("/")):
+        return given if is_name(given) else bridged_name(given)
+    return pattern_of(given)
+
+
 def names_of(kafka_topic: str, aliases: Mapping[str, str]) -> list[str]:
     """Return the persistent topics that a Kafka topic stores, if their names differ from its.
 
@@ -182,7 +200,7 @@ def read_page(
         "rows": [record_row(record, schema_of) for record in records],
         "names": names,
         "found_names": sorted(set(map(shared_topic_of, records)) - {""}),
-        "fields": [] if is_following else numeric_fields(values),
+        "fields": numeric_fields(values),
     }
 
 
@@ -202,9 +220,9 @@ def search(
     convert: Callable[[Any], T],
 ) -> tuple[list[T], Row]:
     """Return up to `size` converted records, and where they are. Raises OrderwireError."""
-    key, text = selection.key.encode(), selection.q.casefold()
-    name = SharedName(selection.topic)
-    topics, shared = log.find_all(selection.topic)
+    key, text = selection.key.encode(), SearchText(selection.q)
+    name = SharedName(wanted := name_of(selection.topic))
+    topics, shared = log.find_all(wanted)
     if selection.partition != "all":
         topics = [each for each in topics if selection.partition in each.partitions] or topics
 
@@ -213,7 +231,7 @@ def search(
             return None
         if key and not _has_key(record, key):
             return None
-        if text and not content_of(record, schema_of).has_text(text):
+        if selection.q and not content_of(record, schema_of).has_text(text):
             return None
         return convert(record)
 
@@ -225,15 +243,19 @@ def search(
         for (each, offsets), at in zip(bounds.items(), positions, strict=True)
     }
     back = before or selection.start == "follow"
-    scan = _Scan(log, ranges, take, back, size)
+    scan = _Scan(
+        log, ranges, take, back, size if selection.size is None else min(size, selection.size)
+    )
     items = scan.page()
-    _require_access(log)
+    if not name.is_pattern or len(log.denied) == len(topics):
+        _require_access(log)
     older = [scan.unread[each].stop if back else ranges[each].start for each in bounds]
     newer = [ranges[each].stop if back else scan.unread[each].start for each in bounds]
     return items, {
         "topic": topics[0].topic,
         "kafka_topics": [each.topic for each in topics],
         "shared": bool(shared),
+        "denied": sorted(log.denied),
         "partitions": sum(len(each.partitions) for each in topics),
         # With all partitions, these are sums.
         "at": sum(positions),

@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
@@ -37,6 +37,13 @@ class PollResult(msgspec.Struct, frozen=True):
     tables: Mapping[str, list[Row]]
 
 
+class Reading(NamedTuple):
+    """The outcome of a source's last poll, and its age."""
+
+    result: PollResult | UnavailableError
+    age_s: float
+
+
 class PolledSource(Protocol):
     """A part of the system that can be polled."""
 
@@ -52,8 +59,10 @@ class Poller:
 
     def __init__(self, source: PolledSource) -> None:
         self._source = source
-        self._latest: PollResult | str = ""
-        """The result of the last poll, or its error message."""
+        self._latest: PollResult | UnavailableError = UnavailableError()
+        """The result of the last poll."""
+        self._polled_at = 0.0
+        """The event loop's time at which it ended."""
         self._polled = asyncio.Event()
         """Set while `_latest` is recent. It is cleared when polling stops or slows down."""
         self._wanted_until = 0.0
@@ -66,11 +75,21 @@ class Poller:
 
     async def latest(self) -> PollResult:
         """Return the latest snapshot, waiting for the first one. Raises UnavailableError."""
+        result, _ = await self.reading()
+        if isinstance(result, UnavailableError):
+            raise result.with_traceback(None)
+        return result
+
+    async def reading(self) -> Reading:
+        """Like `latest`, but return an error too."""
         self._poll_for(IDLE_S)
         await self._polled.wait()
-        if isinstance(self._latest, str):
-            raise UnavailableError(self._latest)
-        return self._latest
+        return Reading(self._latest, self.age_s)
+
+    @property
+    def age_s(self) -> float:
+        """The time since the last poll ended. It exceeds `POLL_S` while the source hangs."""
+        return asyncio.get_running_loop().time() - self._polled_at
 
     def keep_polling(self, pause_s: float = POLL_S) -> None:
         """Internal: poll until `close`. Without a browser, pause this long or until `refresh`."""
@@ -84,7 +103,7 @@ class Poller:
     @property
     def snapshot(self) -> PollResult | None:
         """Internal: the result of the last poll, if it succeeded."""
-        return None if isinstance(self._latest, str) else self._latest
+        return self._latest if isinstance(self._latest, PollResult) else None
 
     def _poll_for(self, seconds: float) -> None:
         self._wanted_until = max(self._wanted_until, asyncio.get_running_loop().time() + seconds)
@@ -107,10 +126,12 @@ class Poller:
             try:
                 self._latest = await self._source.poll()
             except (OrderwireError, OSError) as error:
-                self._latest = str(error)
+                kind = type(error) if isinstance(error, UnavailableError) else UnavailableError
+                self._latest = kind(str(error))  # without the frames, which hold its clients
             except Exception as error:
                 _LOG.exception("polling failed")
-                self._latest = f"internal error: {error!r}; see the console's log"
+                self._latest = UnavailableError(f"internal error: {error!r}; see the console's log")
+            self._polled_at = loop.time()
             self._polled.set()
             await asyncio.sleep(POLL_S)
             if loop.time() >= self._wanted_until:

@@ -5,11 +5,13 @@ import json
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
 from orderwire.base import NS_PER_MS
+from orderwire.base.names import decode
 from orderwire.base.parsing import UNREADABLE
 from orderwire.records.names import parse_shared, split_key
 from orderwire.records.records import (
@@ -35,9 +37,32 @@ CAUSES_MAX = 64
 
 _UNDECODED = (*UNREADABLE, SchemaError, ModuleNotFoundError)
 _CONTROLS = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
+_PUNCTUATION = frozenset("{}[]:,")
+_TOKENS = re.compile(r"[]{}[:,]|[^]{}[:,\s]+")
 
 Headers: TypeAlias = Sequence[tuple[str, bytes | None]]
 SchemaOf: TypeAlias = Callable[[Headers], Schema | None]
+
+
+class SearchText:
+    """Text to find in any case. Spaces around JSON's punctuation do not count."""
+
+    def __init__(self, text: str) -> None:
+        tokens = _TOKENS.findall(text.casefold())
+        pieces = [re.escape(each) for each in tokens[:1]]
+        for before, after in pairwise(tokens):
+            is_between_words = before not in _PUNCTUATION and after not in _PUNCTUATION
+            pieces += r"\s+" if is_between_words else r"\s*", re.escape(after)
+        self._search = re.compile("".join(pieces)).search
+        self._binary = b""
+        with suppress(ValueError):
+            self._binary = bytes.fromhex(text)
+
+    def is_in(self, data: bytes) -> bool:
+        """Whether the data has the text, or is shown as hex and has these bytes."""
+        if self._search(data.decode(errors="replace").casefold()):
+            return True
+        return bool(self._binary) and self._binary in data and _text_of(data, final=True) is None
 
 
 class Content(NamedTuple):
@@ -50,16 +75,18 @@ class Content(NamedTuple):
     size: int = 0
     """Of the whole value, if `value` is only its beginning."""
 
-    def has_text(self, text: str) -> bool:
-        """Whether the key, the value or one of the writer's headers has this case-folded text."""
+    def has_text(self, wanted: SearchText) -> bool:
+        """Whether the key, the value or one of the writer's headers has it, as stored or shown."""
         parts = [self.key, self.value]
+        if self.key and b"%" in self.key:  # it may begin with an MQTT topic
+            parts.append(decode(split_key(self.key)[0]).encode())
         for name, value in self.headers:
             if name.partition(".")[0] not in RESERVED_HEADERS:
                 parts += name.encode(), value
         if self.schema is not None or b"\\u" in (self.value or b""):
             with suppress(*_UNDECODED):
                 parts.append(self._as_json(normalised=True))
-        return any(part and text in part.decode(errors="replace").casefold() for part in parts)
+        return any(map(wanted.is_in, filter(None, parts)))
 
     def row(self) -> Row:
         """Return the beginnings of all parts, and the decoded value."""
@@ -174,6 +201,8 @@ def record_row(record: Any, schema_of: SchemaOf) -> Row:
                 for each in causes[-CAUSES_MAX:]
             ],
         }
+        if shared_topic_of(record):
+            row["key"] = _preview(split_key(record.key())[1], FIELD_BYTES_MAX)
         if len(causes) < len(header.causes):
             row["sample"]["in_series"] = True
     return row
@@ -185,10 +214,13 @@ def _preview(data: bytes | None, limit: int, size: int = 0) -> Row | None:
         return None
     head = data[:limit]
     preview = {"size": size or len(data), "shown": len(head)}
+    text = _text_of(head, final=len(data) <= limit)
+    return preview | ({"hex": head.hex()} if text is None else {"text": text})
+
+
+def _text_of(data: bytes, *, final: bool) -> str | None:
     try:
-        text = codecs.getincrementaldecoder("utf-8")().decode(head, final=len(data) <= limit)
+        text = codecs.getincrementaldecoder("utf-8")().decode(data, final)
     except UnicodeDecodeError:
-        text = None
-    return preview | (
-        {"hex": head.hex()} if text is None or _CONTROLS.search(text) else {"text": text}
-    )
+        return None
+    return None if _CONTROLS.search(text) else text

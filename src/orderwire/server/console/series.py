@@ -10,7 +10,7 @@ from orderwire.server.console.log import opened
 from orderwire.server.console.messages import MessageSelection, search
 from orderwire.server.console.numbers import PATH_CHARACTERS_MAX, number_at, parse_path
 from orderwire.server.console.polling import Row
-from orderwire.server.console.rows import SchemaOf, content_of, shared_topic_of
+from orderwire.server.console.rows import SchemaOf, content_of, sample_header, shared_topic_of
 
 POINTS_MAX = 10_000
 SERIES_MAX = 8
@@ -28,7 +28,9 @@ def read_series(settings: Mapping[str, Any], charted: Charted, schema_of: Schema
 
     def point(record: Any) -> tuple[str, int, float | None]:
         number = number_at(content_of(record, schema_of).parsed(), steps)
-        return shared_topic_of(record) or charted.topic, record.timestamp()[1], number
+        sample = sample_header(record)
+        topic = shared_topic_of(record) or (sample.topic if sample else record.topic())
+        return topic, record.timestamp()[1], number
 
     with opened(settings, charted.topic, charted.isolation) as log:
         points, position = search(log, charted, schema_of, POINTS_MAX, point)

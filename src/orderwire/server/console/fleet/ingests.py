@@ -22,6 +22,8 @@ from orderwire.server.console.log import Partition
 from orderwire.server.console.polling import Row
 
 DEAD_S = 4 * HEARTBEAT_S
+STALLED_S = 60.0
+"""Heartbeats continue while Java hangs. This long after a poll was due, an ingest is stalled."""
 
 
 class Ingests:
@@ -64,6 +66,8 @@ class Ingests:
         state: str = heartbeat.state
         if state in ("running", "waiting") and age_s > DEAD_S:
             state = "dead"
+        elif state == "running" and heartbeat.idle_ms > heartbeat.interval_ms + STALLED_S * 1_000:
+            state = "stalled"
         lag = None
         if offsets.keys() <= ends.keys():
             lag = sum(max(0, ends[partition] - offset) for partition, offset in offsets.items())
@@ -75,6 +79,7 @@ class Ingests:
             "topics": sorted({topic for topic, _ in offsets}),
             "lag": lag,
             "lag_s": heartbeat.behind_ms / 1_000 + age_s,
+            "interval_s": heartbeat.interval_ms / 1_000,
             "report_age_s": age_s,
         }
 

@@ -6,11 +6,15 @@ memory for Arrow and a year's account is returned after each reading.
 
 import asyncio
 import json
+import math
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
 from typing import Any
 
+from orderwire.base import OrderwireError
 from orderwire.net.monitoring.families import Family, Labels, gauge
 from orderwire.server.console.polling import PollResult, Row
 from orderwire.server.service import ORDERWIRE
@@ -19,12 +23,15 @@ PAUSE_MIN_S = 60.0
 PAUSE_MAX_S = 900.0
 TIME_SHARE = 0.005
 """Between these limits, readings take this share of the time."""
+WATCHED_TIME_SHARE = 0.1
+"""Their share while a browser shows the result."""
 READING_S = 600.0
 _ERROR_CHARACTERS_MAX = 300
 _METRICS = {
     "lost_samples": "Samples that are lost without an explanation, at least.",
     "unknown_intervals": "Past intervals with an unknown loss and no explanation.",
     "duplicate_intervals": "Intervals with duplicate rows and no explanation.",
+    "late_intervals": "Intervals whose readings have late times, and no explanation.",
 }
 
 
@@ -35,23 +42,26 @@ class Lakes:
     """
 
     def __init__(self, locations: Sequence[str]) -> None:
-        self._locations = list(dict.fromkeys(locations))
+        self._lakes = {location: _unread(location) for location in locations}
         self._rows: dict[str, list[Row]] = {}
-        self._errors: dict[str, str] = {}
         self._reading: asyncio.Task[None] | None = None
-        self._due_at = 0.0
+        self._ended_at = -math.inf
+        self._took_s = 0.0
+        """Of the last reading. The time is monotonic."""
+        self._is_watched = False
+
+    def watch(self) -> None:
+        """Note that a browser shows the result, so that the next reading is due sooner."""
+        self._is_watched = True
 
     async def poll(self) -> PollResult:
         """Return a row for each source of each lake."""
-        if (self._reading is None or self._reading.done()) and time.monotonic() >= self._due_at:
+        if (self._reading is None or self._reading.done()) and self._is_due():
+            self._is_watched = False
             self._reading = asyncio.create_task(self._read_all())
-        lakes = [
-            {"lake": each, "readable": each in self._rows, "error": self._errors.get(each)}
-            for each in self._locations
-        ]
         rows = [row for own in self._rows.values() for row in own]
         rows.sort(key=lambda row: (not row["problem"], row["source"]))
-        return PollResult({"lakes": lakes}, {"sources": rows})
+        return PollResult({"lakes": list(self._lakes.values())}, {"sources": rows})
 
     async def disconnect(self) -> None:
         """End a reading that is in progress."""
@@ -59,17 +69,47 @@ class Lakes:
             reading.cancel()
             await asyncio.wait([reading])
 
+    def _is_due(self) -> bool:
+        pause_s = max(PAUSE_MIN_S, self._took_s / TIME_SHARE if self._rows else 0)
+        if self._is_watched:
+            pause_s = min(pause_s, self._took_s / WATCHED_TIME_SHARE)
+        return time.monotonic() >= self._ended_at + min(pause_s, PAUSE_MAX_S)
+
     async def _read_all(self) -> None:
         began = time.monotonic()
-        for location in self._locations:
-            try:
-                self._rows[location] = source_rows(location, await _gaps_of(location))
-                self._errors.pop(location, None)
-            except (OSError, ValueError) as error:
-                self._rows.pop(location, None)
-                self._errors[location] = str(error) or f"no result within {READING_S:g} s"
-        pause_s = (time.monotonic() - began) / TIME_SHARE if self._rows else 0
-        self._due_at = time.monotonic() + min(max(pause_s, PAUSE_MIN_S), PAUSE_MAX_S)
+        for location in self._lakes:
+            self._lakes[location] = _unread(location) | await self._read(location)
+        self._ended_at = time.monotonic()
+        self._took_s = self._ended_at - began
+
+    async def _read(self, location: str) -> Row:
+        read_at = time.time()
+        try:
+            report = await _gaps_of(location)
+        except (OSError, ValueError) as error:
+            self._rows.pop(location, None)
+            if await asyncio.to_thread(_has_no_tables, location):
+                return {"is_empty": True}
+            return {"error": str(error) or f"no result within {READING_S:g} s"}
+        self._rows[location] = source_rows(location, report)
+        as_of = datetime.fromisoformat(report["as_of"]).timestamp() if report["as_of"] else read_at
+        return {"readable": True, "read_at": read_at, "as_of_ms": round(as_of * 1_000)}
+
+
+def _unread(location: str) -> Row:
+    """Return a lake's state. Once it is readable, `as_of_ms` is the end of its account."""
+    return {"lake": location, "readable": False, "is_empty": False, "error": None}
+
+
+def _has_no_tables(location: str) -> bool:
+    try:
+        if "://" not in location:  # without Arrow, which would double an idle console
+            return not any((each / "_delta_log").exists() for each in Path(location).iterdir())
+        from orderwire.pipeline.storage.lake import Lake
+
+        return not Lake(location).tables()
+    except (OrderwireError, OSError) as error:
+        return isinstance(error, FileNotFoundError)
 
 
 async def _gaps_of(location: str) -> Any:
@@ -90,7 +130,7 @@ async def _gaps_of(location: str) -> Any:
 
 
 def source_rows(location: str, report: Any) -> list[Row]:
-    """Sum the output of `lake gaps --json`. A source's own state shows an interval that is open."""
+    """Sum the output of `lake gaps --json`. An interval that is still open is not counted."""
     rows = {
         source: {"lake": location, "source": source, "explained": 0, **dict.fromkeys(_METRICS, 0)}
         for source in {each["source"] for each in (*report["coverage"], *report["gaps"])}
@@ -101,20 +141,16 @@ def source_rows(location: str, report: Any) -> list[Row]:
             row["explained"] += 1
         elif gap["state"] == "lost":
             row["lost_samples"] += gap["count"]
-        elif gap["state"] in ("unknown", "duplicate") and gap["end"]:
+        elif gap["state"] in ("unknown", "duplicate", "late") and gap["end"]:
             row[f"{gap['state']}_intervals"] += 1
-    paused = _paused(report["gaps"])
-    return [
-        row | {"problem": any(map(row.get, _METRICS)), "paused": source in paused}
-        for source, row in rows.items()
-    ]
-
-
-def _paused(gaps: list[Any]) -> set[str]:
-    """Return the sources whose present absence the operator has explained."""
-    absences = [gap for gap in gaps if gap["state"] == "unknown" and not gap["end"]]
+    absences = [gap for gap in report["gaps"] if gap["state"] == "unknown" and not gap["end"]]
     unexplained = {gap["source"] for gap in absences if not gap["explanation"]}
-    return {gap["source"] for gap in absences} - unexplained
+    paused = {gap["source"] for gap in absences} - unexplained
+    for source, row in rows.items():
+        row["problem"] = any(map(row.get, _METRICS))
+        row["has_open_interval"] = source in unexplained
+        row["paused"] = source in paused
+    return list(rows.values())
 
 
 def lake_families(snapshot: PollResult | None) -> list[Family]:

@@ -77,8 +77,8 @@ class SourceSummary:
         """Summarise a source. `past` has the runs that `source` no longer holds."""
         self._current = source.current
         self._latest = source.runs[-1]
-        self._disconnected = {
-            run.id for run in self._current if any(drop.ongoing for drop in run.drops())
+        self._interruptions = {
+            run.id: {drop.reason for drop in run.drops() if drop.ongoing} for run in self._current
         }
         totals = past.including(source, {run.id for run in source.runs})
         self.losses = totals.losses
@@ -118,6 +118,7 @@ class SourceSummary:
         online = [run for run in unstopped if run.is_online(now_ms)]
         offline = [run for run in unstopped if not run.is_online(now_ms)]
         state = self._state(online, offline) if is_readable else "unknown"
+        interruptions = {reason for run in online for reason in self._interruptions[run.id]}
         # An unreachable recorder cannot report its spool, which grows if it is still running.
         unreported = sum(_mean_rate(run) * _age_s(run.logged_ms, now_ms) for run in offline)
         last_record_ms = fixed["last_record_ms"]
@@ -127,6 +128,7 @@ class SourceSummary:
         left_s = None if expiry_ms is None else (expiry_ms - now_ms) / 1_000
         return fixed | {
             "state": state,
+            "interruptions": sorted(interruptions),
             "switched_off": all(run.is_switched_off(now_ms) for run in self._current),
             "problem": state not in ("online", "finished"),
             "status_age_s": _age_s(self._latest.logged_ms, now_ms),
@@ -151,7 +153,7 @@ class SourceSummary:
     def _state(self, online: list[Run], offline: list[Run]) -> str:
         if offline:
             return "partly offline" if online else "offline"
-        if any(run.id in self._disconnected for run in online):
+        if any(self._interruptions[run.id] for run in online):
             return "disconnected"
         if online:
             return "online"

@@ -1,9 +1,11 @@
 // A persistent sample between its causes and effects, as a space-time diagram. Time runs down.
-import { badge, card, count, failure, get, h, link, list, millis, svg } from "./elements.js";
+import { badge, card, count, h, link, list, millis, note, plain, svg } from "./elements.js";
+import { live, SLOW_MS } from "./live.js";
 import { briefValue, messageDetails } from "./message.js";
 
 const ROW = 68;
 const THOROUGH_S = 20;
+const REFRESH_MS = 10_000;
 
 const writerOf = (event) => event.message?.sample.writer;
 const elapsed = (ms) => (ms < 0 ? "−" : "+") + (Math.abs(ms) < 10_000 ? millis(Math.abs(ms)) : `${count(Math.round(Math.abs(ms) / 1000))} s`);
@@ -39,7 +41,7 @@ function diagram({ events, edges, focus }, isolation) {
 
   function row(event, index) {
     const { message } = event;
-    const name = `${event.topic} #${count(event.sequence)}`;
+    const name = `${plain(event.topic)} #${count(event.sequence)}`;
     const where = message && index !== focus && { topic: event.kafka_topic, partition: message.partition, at: message.offset, isolation };
     return h("div", { class: `event ${role(index)}` },
       h("span", { title: name }, badge(index === focus ? "selected" : role(index)), " ", where ? link("causality", where, name) : h("strong", {}, name)),
@@ -59,28 +61,26 @@ function diagram({ events, edges, focus }, isolation) {
 }
 
 export function causality({ topic, partition, at, isolation }) {
-  const body = h("div", { class: "view" });
-  async function refresh(seconds) {
-    body.replaceChildren(h("div", { class: "card empty" }, "Searching the log…"));
-    const back = link("messages", { topic, partition, start: "offset", at, isolation }, "Messages from here");
-    try {
-      const found = await get("messages/causality", { topic, partition, at, isolation, seconds });
-      const notes = [
-        "Only persistent topics are shown. A message on a Volatile or TransientLocal topic is left out even if it is a direct cause or effect; make its topic Persistent to see it here.",
-        found.more_causes > 0 && `${count(found.more_causes)} earlier causes are not shown.`,
-        found.more_effects > 0 && `${count(found.more_effects)} later effects are not shown.`,
-        found.denied.length > 0 && `You may not read ${list(found.denied)}.`,
-        found.offline > 0 && `${count(found.offline)} partitions are offline.`,
-        found.unread > 0 && [`${count(found.unread)} later records were only sampled, so effects may be missing. `, h("button", { onclick: () => refresh(THOROUGH_S) }, `Search for ${THOROUGH_S} s`)],
-      ];
-      const selected = found.events[found.focus];
-      body.replaceChildren(
-        card("Causes and effects", back, diagram(found, isolation), notes.filter(Boolean).map((text) => h("p", { class: "note" }, text))),
-        card("Selected message", null, h("div", { class: "message" }, messageDetails(selected.message, { topic: selected.kafka_topic, isolation }))),
-      );
-    } catch (error) {
-      body.replaceChildren(card("Causes and effects", back, failure(error)));
-    }
+  let seconds = null;
+  function searchThoroughly() {
+    seconds = THOROUGH_S;
+    body.reload();
   }
-  return { live: false, subject: "The brokers are", parts: [{ node: body, refresh }] };
+  const body = live(async ({ get }) => {
+    const found = await get("messages/causality", { topic, partition, at, isolation, seconds });
+    const notes = [
+      "Only persistent topics are shown. A message on a Volatile or TransientLocal topic is left out even if it is a direct cause or effect; make its topic Persistent to see it here.",
+      found.more_causes > 0 && `${count(found.more_causes)} earlier causes are not shown.`,
+      found.more_effects > 0 && `${count(found.more_effects)} later effects are not shown.`,
+      found.denied.length > 0 && `You may not read ${list(found.denied)}.`,
+      found.offline > 0 && `${count(found.offline)} partitions are offline.`,
+      found.unread > 0 && [`${count(found.unread)} later records were only sampled, so effects may be missing. `, !seconds && h("button", { onclick: searchThoroughly }, `Search for ${THOROUGH_S} s`)],
+    ];
+    const back = link("messages", { topic, partition, start: "offset", at, isolation }, "Messages from here");
+    return [
+      card("Causes and effects", back, diagram(found, isolation), notes.filter(Boolean).map((text) => note(text))),
+      card("Selected message", null, h("div", { class: "message" }, messageDetails(found.events[found.focus].message, isolation))),
+    ];
+  }, { every: REFRESH_MS, timeout: SLOW_MS, class: "view" });
+  return { subject: "The brokers are", parts: [body] };
 }

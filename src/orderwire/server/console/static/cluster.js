@@ -1,5 +1,5 @@
 // Brokers, partitions and consumer groups.
-import { badge, banner, bothNames, bytes, card, count, empty, grid, h, link, list, rate, scope, tiles } from "./elements.js";
+import { badge, banner, bothNames, bytes, card, count, empty, grid, h, link, list, plain, rate, scope, tiles } from "./elements.js";
 import { get, live } from "./live.js";
 import { summary, table } from "./paged.js";
 
@@ -134,9 +134,9 @@ export function topicInput(name, value, anyName = false) {
     const tables = anyName ? ["cluster/topics", "live/topics"] : ["cluster/topics"];
     const found = await Promise.all(tables.map((path) => get(path, { q, size: 50 }).then(({ rows }) => rows, () => [])));
     const names = found.flat().flatMap((row) => [...((anyName && row.names) || []), row.topic]);
-    options.replaceChildren(...[...new Set(names)].map((value) => h("option", { value })));
+    options.replaceChildren(...[...new Set(names)].map((value) => h("option", { value: plain(value) })));
   }
-  const input = h("input", { name, value, list: "topics", required: true, autocomplete: "off", pattern: !anyName && "[A-Za-z0-9._\\-]+" });
+  const input = h("input", { name, value: value && plain(value), list: "topics", required: true, autocomplete: "off", pattern: !anyName && "[A-Za-z0-9._\\-]+" });
   for (const event of ["focus", "input"]) input.addEventListener(event, () => suggest(input.value));
   return [input, options];
 }

@@ -5,7 +5,7 @@ import { causality } from "./causality.js";
 import { brokers, consumers } from "./cluster.js";
 import { h } from "./elements.js";
 import { fleet } from "./fleet.js";
-import { tick } from "./live.js";
+import { pause } from "./live.js";
 import { messages } from "./messages.js";
 import { tables } from "./tables.js";
 import { topology } from "./topology.js";
@@ -29,8 +29,7 @@ function route() {
   const { parts, subject } = views[name](Object.fromEntries(new URLSearchParams(query)));
   for (const plot of main.querySelectorAll(".js-plotly-plot")) Plotly.purge(plot);
   main.replaceChildren(h("div", { id: "notice", role: "status", "data-subject": subject }), h("div", { class: "view" }, parts.map((part) => part.node)));
-  tick();
-  parts.forEach((part) => part.refresh?.());
+  pause(false);
 }
 
 addEventListener("hashchange", route);

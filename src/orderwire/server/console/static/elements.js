@@ -30,9 +30,16 @@ export const svg = (tag, attributes = {}, ...children) =>
 export const query = (values) =>
   new URLSearchParams(Object.entries(values).flatMap(([name, value]) => [value ?? []].flat().map((each) => [name, each]))).toString();
 export const link = (view, values, ...text) => h("a", { href: `#${view}?${query(values)}` }, text);
-export const go = (view, values) => (location.hash = `${view}?${query(values)}`);
+/** Open a view. If it is open already, start it again. */
+export function go(view, values) {
+  const before = location.hash;
+  location.hash = `${view}?${query(values)}`;
+  if (location.hash === before) dispatchEvent(new HashChangeEvent("hashchange"));
+}
+/** Return a topic as it is written in MQTT, whose spaces, asterisks and empty levels a bridge has escaped. */
+export const plain = (topic) => topic.split("/").map((level) => (level === "%" ? "" : level.replace(/%(20|2A|25)/g, decodeURIComponent))).join("/");
 /** A Kafka topic, with the persistent topics that it stores if their names differ. */
-export const bothNames = (kafkaTopic, names) => [kafkaTopic, names?.length > 0 && h("small", { class: "line" }, list(names))];
+export const bothNames = (kafkaTopic, names) => [kafkaTopic, names?.length > 0 && h("small", { class: "line" }, list(names.map(plain)))];
 export const badge = (text, tone = "") => h("span", { class: `badge ${tone}` }, text);
 export const code = (text) => h("code", {}, text);
 export const note = (...text) => h("p", { class: "note" }, text);
@@ -73,6 +80,7 @@ export const duration = formatter((seconds) => {
   return `${digits(seconds / size)} ${unit}`;
 });
 export const ago = formatter((seconds) => (seconds < 1 ? "just now" : `${duration(Math.round(seconds))} ago`));
+export const moment = formatter((ms) => new Date(ms).toLocaleString("sv", { timeZoneName: "short" }));
 export const bytes = formatter((value) => {
   const power = Math.min(3, Math.floor(Math.log2(value || 1) / 10));
   return `${digits(value / 1024 ** Math.max(0, power))} ${["B", "KiB", "MiB", "GiB"][Math.max(0, power)]}`;
@@ -117,6 +125,4 @@ export function grid(columns, rows, state = {}, change = null, keyOf = (row) => 
 }
 
 /** Show the filter of a detail table, with a link that removes it. */
-export const scope = (view, value) => value != null && h("a", { class: "scope", href: `#${view}`, title: "Show all" }, h("span", {}, value), "×");
-export { get } from "./live.js";
-export { paged } from "./paged.js";
+export const scope = (view, value) => value != null && h("a", { class: "scope", href: `#${view}`, title: "Show all" }, h("span", {}, plain(value)), "×");

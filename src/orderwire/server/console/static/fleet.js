@@ -1,9 +1,10 @@
 // Recording sources, their losses, and the ingests.
-import { ago, badge, banner, bytes, code, count, duration, empty, h, link, list, rate, scope, tiles } from "./elements.js";
+import { ago, badge, banner, bytes, code, count, duration, empty, h, link, list, note, plain, rate, scope, tiles } from "./elements.js";
+import { live } from "./live.js";
 import { utc } from "./message.js";
 import { summary, table } from "./paged.js";
 
-const TONES = { online: "good", running: "good", finished: "", "switched off": "", offline: "bad", "partly offline": "bad", dead: "bad", failed: "bad" };
+const TONES = { online: "good", running: "good", finished: "", "switched off": "", offline: "bad", "partly offline": "bad", dead: "bad", failed: "bad", stalled: "bad" };
 const CLOCK_ALARM_MS = 1000;
 
 const line = (text) => h("small", { class: "line" }, text);
@@ -11,7 +12,7 @@ const alarming = (text, alarm) => h("span", { class: alarm ? "bad" : "" }, text)
 const time = (ms) => utc(ms).slice(0, 19);
 const gaps = (n) => `${count(n)} ${n === 1 ? "gap" : "gaps"} of unknown size`;
 const state = (text, age) => [badge(text, TONES[text] ?? "warn"), TONES[text] !== "good" && line(`reported ${ago(age)}`)];
-const topicOrAny = (topic) => topic || h("span", { class: "muted" }, "any");
+const topicOrAny = (topic) => plain(topic) || h("span", { class: "muted" }, "any");
 const missing = (n, row) => (n == null ? "unknown" : `${row.is_lower_bound ? "≥ " : ""}${count(n)}`);
 const estimate = ({ backlog, estimated_backlog }) => `${estimated_backlog > backlog ? "≈ " : ""}${count(estimated_backlog)}`;
 
@@ -50,26 +51,32 @@ const headline = () => summary("fleet", (all) => [
   ]),
 ]);
 
-const unreadableLakes = () => summary("lakes", ({ lakes }) =>
-  lakes.filter(({ error }) => error).map(({ lake, error }) => h("p", { class: "banner", role: "status" }, `The gaps of ${lake} cannot be read. ${error}`)));
+function lakeState({ lake, readable, is_empty, error, as_of_ms }) {
+  if (error) return banner(`The gaps of ${lake} cannot be read. ${error}`);
+  if (is_empty) return note(`The lake ${lake} has no tables yet.`);
+  return note(readable ? `The gaps of ${lake} are counted up to ${time(as_of_ms)} UTC. Later ones are not yet known.` : `The gaps of ${lake} are being counted.`);
+}
 
 function lakeGaps(source) {
   const failures = (n) => alarming(count(n), n);
-  return table({
+  const counts = table({
     heading: "Unexplained gaps in the lake",
     path: "lakes/sources",
     where: { source },
     size: 10,
-    nothing: () => empty("No lake has been read", "The console reads the lakes of ", code("--lake"), " and ", code("up --ingest"), " every few minutes."),
+    nothing: () => empty("No gaps have been counted", "The console counts those of the lakes of ", code("--lake"), " and ", code("up --ingest"), "."),
     columns: [
       ["Source", "source", (text) => text || h("span", { class: "muted" }, "any"), "name"],
       ["Lake", "lake", null, "name"],
       ["Lost samples", "lost_samples", failures, "number"],
-      ["Unknown intervals", "unknown_intervals", failures, "number"],
+      ["Unknown intervals", "unknown_intervals", (n, row) => [failures(n), row.has_open_interval && line("and one in progress")], "number"],
       ["Intervals with duplicates", "duplicate_intervals", failures, "number"],
+      ["Intervals with late times", "late_intervals", failures, "number"],
       ["Explained gaps", "explained", (n, row) => [count(n), row.paused && line("paused now")], "number"],
     ],
   });
+  counts.node.append(live(async ({ get }) => (await get("lakes")).lakes.map(lakeState)).node);
+  return counts;
 }
 
 const kept = (source) => table({
@@ -81,7 +88,7 @@ const kept = (source) => table({
   nothing: () => empty("No kept topics", "A bridge with ", code("--keep"), " records topics on its own disk until a window of them is requested."),
   columns: [
     ["Source", "source", null, "name"],
-    ["Topic", "topic", null, "name"],
+    ["Topic", "topic", plain, "name"],
     ["From (UTC)", "start_ms", time],
     ["To (UTC)", "end_ms", time],
     ["Ring", "ring_bytes", (size, row) => [bytes(size), line(`of ${bytes(row.ring_bytes_max)}`)], "number"],
@@ -173,5 +180,5 @@ export function fleet({ source }) {
     ],
   });
   const retiring = { node: h("p", { class: "muted" }, code("orderwire fleet retire NAME"), " removes a source that is no longer in use.") };
-  return { subject: "The brokers are", parts: source == null ? [headline(), sources, ingests, losses, lakeGaps(), unreadableLakes(), kept(), windows(), startups()] : [sources, losses, lakeGaps(source), kept(source), windows(source), startups(source), retiring] };
+  return { subject: "The brokers are", parts: source == null ? [headline(), sources, ingests, losses, lakeGaps(), kept(), windows(), startups()] : [sources, losses, lakeGaps(source), kept(source), windows(source), startups(source), retiring] };
 }

@@ -47,7 +47,7 @@ async function request(path, values, signal, timeout) {
 }
 
 /** Make a single request, such as for suggestions. What a page shows belongs in a live part instead. */
-export const get = async (path, values = {}, signal = null) => (await request(path, values, signal, TIMEOUT_MS)).body;
+export const get = async (path, values = {}) => (await request(path, values, null, TIMEOUT_MS)).body;
 
 /** Load a script once. After a failure, the next call tries again. */
 export function loadScript(src) {
@@ -71,11 +71,12 @@ export function loadScript(src) {
  *
  * `get(path, values)` requests JSON. `again()` marks the result as unfinished, so that the next call follows at once.
  * An `optional` part has a source that a deployment may lack, so the server's errors concern only that part.
+ * A part that states what it is doing, or that all is well, shows `whileStale()` or `whilePaused()` instead if it cannot know.
  * Call the part's `reload()` when the user has changed what it shows.
  */
-export function live(load, { every = REFRESH_MS, timeout = TIMEOUT_MS, optional = false, class: kind = "" } = {}) {
+export function live(load, { every = REFRESH_MS, timeout = TIMEOUT_MS, class: kind = "", ...options } = {}) {
   const node = kept(h("div", { class: `live ${kind}` }, h("div", { class: "empty waiting" }, "Loading…")));
-  const part = { node, load, every, timeout, optional, dueAt: 0, tookMs: 0, updatedAt: null, snapshotAgeMs: 0, error: null, attempt: null };
+  const part = { ...options, node, load, every, timeout, dueAt: 0, tookMs: 0, updatedAt: null, snapshotAgeMs: 0, error: null, attempt: null };
   parts.set(node, part);
   function reload() {
     node.setAttribute("aria-busy", true);
@@ -111,7 +112,7 @@ async function refresh(part) {
   if (!error) {
     const tookMs = Date.now() - startedAt;
     const restMs = isUnfinished ? 0 : Math.max(part.every, REST_FACTOR * Math.min(tookMs, part.tookMs));
-    Object.assign(part, { tookMs, snapshotAgeMs, updatedAt: Date.now() - snapshotAgeMs, dueAt: Date.now() + restMs });
+    Object.assign(part, { tookMs, snapshotAgeMs, isUnfinished, updatedAt: Date.now() - snapshotAgeMs, dueAt: Date.now() + restMs });
     part.node.removeAttribute("aria-busy");
     patch(part.node, content);
   }
@@ -119,9 +120,9 @@ async function refresh(part) {
 }
 
 /** Return why a part is out of date, if it is. */
-function problemOf({ error, attempt, startedAt, tookMs, updatedAt, snapshotAgeMs, node }) {
+function problemOf({ error, attempt, startedAt, tookMs, updatedAt, snapshotAgeMs, isUnfinished, node }) {
   const waitedMs = attempt ? Date.now() - startedAt : 0;
-  const isNewQuery = updatedAt === null || node.hasAttribute("aria-busy");
+  const isNewQuery = updatedAt === null || isUnfinished || node.hasAttribute("aria-busy");
   const isOverdue = (waitedMs > OVERDUE_MS + 2 * tookMs && !isNewQuery) || snapshotAgeMs > SNAPSHOT_AGE_MAX_MS;
   return probeError ?? error ?? (isOverdue && { status: 503, message: "A refresh is overdue." });
 }
@@ -137,6 +138,8 @@ function showState(shown) {
   for (const part of shown) {
     const problem = problemOf(part);
     part.node.classList.toggle("stale", Boolean(problem));
+    const substitute = (paused && part.whilePaused) || (problem && part.whileStale);
+    if (substitute) patch(part.node, substitute());
     if (problem) problems.push(problem);
   }
   const times = shown.map(({ updatedAt }) => updatedAt).filter((time) => time !== null);
@@ -156,7 +159,7 @@ function showState(shown) {
 }
 
 /** Start the refreshes that are due, and cancel those of parts that have left the page. */
-export function tick() {
+function tick() {
   for (const part of loading) {
     if (part.node.isConnected) continue;
     part.attempt.abort();
@@ -172,8 +175,11 @@ export function tick() {
   showState(shown);
 }
 
-document.querySelector("#live").addEventListener("click", () => {
-  paused = !paused;
+/** Pause or resume the refreshes of the page. */
+export function pause(isPaused) {
+  paused = isPaused;
   tick();
-});
+}
+
+document.querySelector("#live").addEventListener("click", () => pause(!paused));
 setInterval(tick, TICK_MS);

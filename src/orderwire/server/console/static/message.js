@@ -1,5 +1,5 @@
 // One message, as a line that opens to show all its parts.
-import { badge, bytes, count, h, link, query } from "./elements.js";
+import { badge, bytes, count, h, link, plain, query } from "./elements.js";
 
 const OWN_HEADERS = ["orderwire", "orderwire.schema", "orderwire-group"];
 const BRIEF_MAX = 255; // the longest name of a topic
@@ -32,17 +32,18 @@ function whole(data) {
 
 function value({ value, decoded }) {
   if (decoded?.text == null) return [whole(value), decoded && h("p", { class: "muted" }, `Not decoded: ${decoded.error}`)];
-  const shown = h("div", {}, h("pre", {}, decoded.text), decoded.cut && h("p", { class: "muted" }, "Showing only the beginning."));
-  const stored = h("div", { hidden: true }, whole(value));
-  const onchange = ({ target }) => ([shown.hidden, stored.hidden] = [target.checked, !target.checked]);
-  return [shown, stored, h("label", { class: "check" }, h("input", { type: "checkbox", onchange }), "As written")];
+  return [
+    h("div", { class: "decoded" }, h("pre", {}, decoded.text), decoded.cut && h("p", { class: "muted" }, "Showing only the beginning.")),
+    h("div", { class: "written" }, whole(value)),
+    h("label", { class: "check" }, h("input", { type: "checkbox" }), "As written"),
+  ];
 }
 
 const field = (name, ...content) => [h("dt", {}, name), h("dd", {}, content)];
 
 function order(sample, where) {
   const more = sample.cause_count - sample.causes.length;
-  const causes = sample.causes.map((each) => h("li", {}, `${each.topic} #${count(each.sequence)} `, h("small", {}, utc(each.time_ms))));
+  const causes = sample.causes.map((each) => h("li", {}, `${plain(each.topic)} #${count(each.sequence)} `, h("small", {}, utc(each.time_ms))));
   if (sample.in_series) causes.unshift(h("li", {}, "this bridge's earlier samples in the log"));
   return [
     field("Sequence", h("span", {}, `${count(sample.sequence)} `, h("small", {}, `in stream ${sample.stream}`))),
@@ -53,15 +54,19 @@ function order(sample, where) {
   ];
 }
 
-/** `stored` has the isolation level, unless the message is a live sample. */
-export function messageDetails(row, stored) {
-  const where = stored && { ...stored, topic: row.kafka_topic, partition: row.partition, at: row.offset };
+const isStored = (row) => row.offset != null;
+const position = (row) => `${row.partition} / ${count(row.offset)}`;
+export const messageKey = (row) => (isStored(row) ? `${row.kafka_topic} ${position(row)}` : String(row.number));
+
+export function messageDetails(row, isolation) {
+  const where = isStored(row) && { isolation, topic: row.kafka_topic, partition: row.partition, at: row.offset };
   const { topic, writer } = row.sample ?? row;
   const download = where && row.value?.size > 0 &&
     h("a", { href: `api/messages/value?${query(where)}`, download: `${where.topic}-${row.partition}-${row.offset}.bin` }, "Download the value");
   return h("dl", {},
     field("Timestamp", utc(row.time_ms)),
-    writer != null && [field("Topic", topic), field("Writer", writer)],
+    writer != null && [field("Topic", plain(topic)), field("Writer", writer)],
+    where && field("Partition / offset", `${position(row)} in ${row.kafka_topic}`),
     row.sample && order(row.sample, where),
     field("Key", whole(row.key)),
     row.headers.filter(([name]) => !(row.sample && OWN_HEADERS.includes(name))).map(([name, data]) => field(["Header ", h("code", {}, name)], whole(data))),
@@ -71,16 +76,13 @@ export function messageDetails(row, stored) {
   );
 }
 
-export function message(row, stored) {
-  const ontoggle = ({ target }) => target.childElementCount === 1 && target.append(messageDetails(row, stored));
-  const position = stored ? `${row.partition} / ${count(row.offset)}` : row.topic;
-  const isKeyedByTopic = Boolean(row.sample && row.key?.text?.startsWith(row.sample.topic));
-  const cell = (content, isTopic = false) => h("span", { class: isTopic && "whole" }, content);
-  return h("details", { class: "message", ontoggle }, h("summary", {},
-    cell(position, !stored), cell(utc(row.time_ms)), cell((row.sample ?? row).writer ?? ""),
-    cell(brief(row.key), isKeyedByTopic), cell(briefValue(row)), cell(bytes(row.value?.size)),
-  ));
+/** Among the messages of several topics, a line begins with its topic instead of its position. */
+export function message(row, isolation, byTopic) {
+  const ontoggle = ({ target }) => target.childElementCount === 1 && target.append(messageDetails(row, isolation));
+  const { topic = row.kafka_topic, writer } = row.sample ?? row;
+  const cells = [byTopic ? plain(topic) : position(row), utc(row.time_ms), writer, brief(row.key), briefValue(row), bytes(row.value?.size)];
+  return h("details", { class: "message", "data-key": messageKey(row), ontoggle }, h("summary", {}, cells.map((content) => h("span", {}, content))));
 }
 
-export const titles = (stored) =>
-  h("div", { class: "message titles" }, [stored ? "Partition / offset" : "Topic", "Timestamp (UTC)", "Writer", "Key", "Value", "Size"].map((text) => h("span", {}, text)));
+export const titles = (byTopic) =>
+  h("div", { class: "message titles" }, [byTopic ? "Topic" : "Partition / offset", "Timestamp (UTC)", "Writer", "Key", "Value", "Size"].map((text) => h("span", {}, text)));

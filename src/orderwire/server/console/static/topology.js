@@ -1,5 +1,6 @@
 // Participants and topics as a graph: writers on the left, readers on the right.
-import { count, empty, h, list, millis, query, rate, svg, tiles } from "./elements.js";
+import { count, empty, h, list, millis, plain, query, rate, svg, tiles } from "./elements.js";
+import { health } from "./health.js";
 import { paged, summary, table } from "./paged.js";
 
 // Each column's position and width.
@@ -52,14 +53,14 @@ function graph(topics) {
     const orders = topic.orders.join(", ") || "no writer";
     const durability = topic.durabilities.join(", ");
     const kind = topic.problem ? "mismatch" : topic.writers.length ? "" : "idle";
-    const messages = `#messages?${query({ topic: topic.topic, live: topic.durabilities.includes("Persistent") ? null : 1 })}`;
+    const messages = `#messages?${query({ topic: topic.topic, follow: topic.durabilities.includes("Persistent") ? null : 1 })}`;
     return [
-      box("topics", topic, { class: `topic ${kind}`, href: `#traffic?${query({ topic: topic.topic })}` }, 62, `${topic.topic}\n${orders}\n${durability}`,
-        svg("text", { x: 12, y: 19, class: "name" }, shorten(topic.topic, topicWidth / 9 - (columns === WIDE ? 8 : 1))),
+      box("topics", topic, { class: `topic ${kind}`, href: `#traffic?${query({ topic: topic.topic })}` }, 62, `${plain(topic.topic)}\n${orders}\n${durability}`,
+        svg("text", { x: 12, y: 19, class: "name" }, shorten(plain(topic.topic), topicWidth / 9 - (columns === WIDE ? 8 : 1))),
         svg("text", { x: 12, y: 36, class: "remark" }, shorten(orders, topicWidth / 7.2)),
         svg("text", { x: 12, y: 52, class: "remark" }, shorten(durability, (topicWidth - 70) / 7)),
         topic.rate != null && columns === WIDE && svg("text", { x: topicWidth - 12, y: 19, class: "remark", "text-anchor": "end" }, `${rate(topic.rate)}/s`)),
-      svg("a", { class: "messages", href: messages, "aria-label": `Messages of ${topic.topic}` },
+      svg("a", { class: "messages", href: messages, "aria-label": `Messages of ${plain(topic.topic)}` },
         svg("text", { x: columns.topics[0] + topicWidth - 10, y: y.topics.get(topic) + 21, "text-anchor": "end" }, "Messages")),
     ];
   };
@@ -79,6 +80,7 @@ function graph(topics) {
 export const topology = () => ({
   subject: "Discovery is",
   parts: [
+    health(),
     summary("live", (all) => tiles([
       ["Participants", count(all.participants), all.unreachable ? `${all.unreachable} not reporting` : all.domain ? `in domain ${all.domain}` : "static members", all.unreachable && "warn"],
       ["Topics", count(all.topics)],
@@ -101,9 +103,9 @@ export const topology = () => ({
       size: 10,
       nothing: () => empty("No mismatches", "Every reader is compatible with the writers of its topics."),
       columns: [
-        ["Topic", "topic", null, "name"],
+        ["Topic", "topic", plain, "name"],
         ["Writers", "writers", (names) => list(names), "name"],
-        ["Reader", "reader", (name, row) => [name, row.pattern !== row.topic && h("small", {}, ` reads ${row.pattern}`)], "name"],
+        ["Reader", "reader", (name, row) => [name, row.pattern !== row.topic && h("small", {}, ` reads ${plain(row.pattern)}`)], "name"],
         ["Reason", "reason", null, "prose"],
       ],
     }),

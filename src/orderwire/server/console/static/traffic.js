@@ -1,5 +1,5 @@
 // Rates, latency, drops and clock offsets.
-import { badge, bytes, card, count, empty, h, link, millis, rate, scope } from "./elements.js";
+import { badge, bytes, card, count, empty, h, link, millis, plain, rate, scope } from "./elements.js";
 import { live, loadScript } from "./live.js";
 import { table } from "./paged.js";
 import { kept } from "./patch.js";
@@ -76,7 +76,7 @@ export function traffic({ participant, topic }) {
     controls: scope("traffic", participant ?? topic),
     nothing: () => empty("No writers or readers", "A participant's writers and readers appear here once it creates them."),
     columns: [
-      ["Topic", "topic", null, "name"],
+      ["Topic", "topic", plain, "name"],
       ["Participant", "participant", null, "name"],
       ["Role", "kind"],
       ["QoS", "order", (order, row) => [order, h("small", { class: "line" }, row.durability ?? "")], "name"],
