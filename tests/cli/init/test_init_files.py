@@ -23,7 +23,7 @@ from snippets import ROOT
 
 from orderwire.cli import bridge, broker, ingest, up
 from orderwire.cli.ingest.checks import check_options
-from orderwire.cli.init import changes, services
+from orderwire.cli.init import changes, machine_zone, services
 from orderwire.cli.init.plant import EVERY_TOPIC
 from orderwire.cli.init.set_up import PortChooser
 from orderwire.cli.main import main
@@ -165,6 +165,34 @@ def test_prometheus_accepts_the_files_and_scrapes_up(arguments, tmp_path):
     init(*arguments, folder := tmp_path / "site")
     subprocess.run([program("promtool"), "check", "config", folder / "prometheus.yml"], check=True)
     assert settings(folder / "up.toml")["http"] in (folder / "prometheus.yml").read_text()
+
+
+@pytest.mark.needs("mosquitto")
+@pytest.mark.parametrize("kind", ["plant"])
+def test_a_plant_has_the_machines_zone_unless_one_is_given(arguments, tmp_path, monkeypatch):
+    monkeypatch.setenv("TZ", "America/Winnipeg")
+    assert "America/Winnipeg" in init(*arguments, tmp_path / "own").stderr
+    init(*arguments, tmp_path / "given", "--time-zone=Europe/Berlin")
+    zones = [settings(tmp_path / each / "ingest.toml")["time-zone"] for each in ("own", "given")]
+    assert zones == [["America/Winnipeg"], ["Europe/Berlin"]]
+    assert "'Berlin'" in init(*arguments, tmp_path / "no", "--time-zone=Berlin", status=2).stderr
+    monkeypatch.setenv("TZ", "CET-1CEST")
+    assert "give --time-zone" in init(*arguments, tmp_path / "no", status=2).stderr
+    assert not (tmp_path / "no").exists()
+
+
+def test_the_machines_zone_is_a_link_a_copy_or_absent(tmp_path, monkeypatch):
+    monkeypatch.delenv("TZ", raising=False)
+    monkeypatch.setattr(machine_zone, "LOCALTIME", localtime := tmp_path / "localtime")
+    monkeypatch.setattr(machine_zone, "TIMEZONE", timezone := tmp_path / "timezone")
+    assert machine_zone.plant_zone(None) == "UTC"
+    localtime.touch()
+    timezone.write_text("Asia/Kolkata\n")
+    assert machine_zone.plant_zone(None) == "Asia/Kolkata"
+    (rules := tmp_path / "zoneinfo/Europe/Oslo").parent.mkdir(parents=True)
+    localtime.rename(rules)
+    localtime.symlink_to(rules)
+    assert machine_zone.plant_zone(None) == "Europe/Oslo"
 
 
 def test_a_taken_port_is_skipped_unless_it_was_asked_for(tmp_path):

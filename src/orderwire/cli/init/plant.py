@@ -12,6 +12,7 @@ from orderwire.base import LocalProtocolError
 from orderwire.base.patterns import Patterns
 from orderwire.cli.init import set_up
 from orderwire.cli.init.installation import install, print_command, print_start
+from orderwire.cli.init.machine_zone import plant_zone
 from orderwire.cli.init.services import java_environment
 from orderwire.cli.init.set_up import UP_START_S, NewFile, PortChooser, SetUp, SystemdService
 from orderwire.cli.init.toml_files import Key, example, toml_file
@@ -44,6 +45,11 @@ BRIDGE_START_S = 30.0
     metavar="PATTERN",
     help="Record only these MQTT topics. Repeatable. Default: all.",
 )
+@click.option(
+    "--time-zone",
+    metavar="ZONE",
+    help="The plant's time zone, such as Europe/Berlin. Default: this machine's.",
+)
 @mqtt_login.PASSWORD_FILE
 @mqtt_login.CA
 @mqtt_login.CERT
@@ -54,6 +60,7 @@ def plant(
     systemd: bool,
     url: str,
     patterns: tuple[str, ...],
+    time_zone: str | None,
     password_file: Path | None,
     mqtt_ca: Path | None,
     mqtt_cert: Path | None,
@@ -64,6 +71,7 @@ def plant(
     It first logs in and subscribes, and asks for the user's password if it has none. DIR gets
     copies of the password and the certificates.
     """
+    zone = plant_zone(time_zone)
     login = mqtt_login.read_login(url, None, password_file, mqtt_ca, mqtt_cert, mqtt_key)
     set_up.require_server_programs("paho")
     if login.username and login.password is None and sys.stdin.isatty():
@@ -71,6 +79,8 @@ def plant(
         typed = click.prompt(question, "", hide_input=True, show_default=False, err=True)
         login = login._replace(password=typed or None)
     patterns = _accepted_patterns(login, patterns)
+    if time_zone is None:
+        progress(f"the plant's time zone is {zone}, as on this machine; ingest.toml can change it")
 
     login_keys, files = _login_files(login, mqtt_ca, mqtt_cert, mqtt_key)
     ports = PortChooser()
@@ -89,7 +99,7 @@ def plant(
     settings = {
         "up.toml": toml_file("up", *_up_keys(broker, console, sql, up.http, systemd=systemd)),
         "bridge.toml": toml_file("bridge mqtt", *bridge_keys),
-        "ingest.toml": toml_file("ingest", *_ingest_keys(systemd=systemd)),
+        "ingest.toml": toml_file("ingest", *_ingest_keys(zone, systemd=systemd)),
     }
     files |= {name: NewFile(text.encode()) for name, text in settings.items()}
     files |= set_up.prometheus_files([each.http for each in services], "server", "fleet", "device")
@@ -230,7 +240,7 @@ def _up_keys(broker: str, console: str, sql: str, http: str, *, systemd: bool) -
     ]
 
 
-def _ingest_keys(*, systemd: bool) -> list[Key]:
+def _ingest_keys(zone: str, *, systemd: bool) -> list[Key]:
     return [
         Key("topic", ["#"], "The topics of the log that become rows."),
         Key("exclude", ["zigbee2mqtt/bridge/#"], "Except these, which hold no readings."),
@@ -238,15 +248,23 @@ def _ingest_keys(*, systemd: bool) -> list[Key]:
         Key("table", "plant", "The table's name."),
         *set_up.lake_keys(systemd=systemd),
         Key("trigger", "10s", "How often rows are added."),
-        example(
-            "time-field",
-            ["Time", "received_at"],
-            "If a payload has one of these fields, that is the time of its readings. Otherwise it "
-            "is the time of the message's arrival.",
+        Key(
+            "time-zone",
+            [zone],
+            "The plant's zone, in which its days and shifts begin. It also applies to a payload's "
+            'local time. For devices in another zone, add an entry such as "tele/garage/#=UTC".',
+        ),
+        Key(
+            "shifts",
+            ["06:00", "14:00", "22:00"],
+            "When each shift begins, for the column `shift` of the table's views. An entry can "
+            'have a name, as in "early=06:00".',
         ),
         example(
-            "time-zone",
-            ["Europe/Berlin", "tele/garage/#=UTC"],
-            "The zone of such times that name none. It can differ by topic.",
+            "time-field",
+            ["Time"],
+            "A usual field such as `timestamp` already gives its readings their time, if it has an "
+            "offset or is a Unix time. Name other fields here, and those with a local time whose "
+            "clock and zone are right. A reading without a time gets that of its arrival.",
         ),
     ]
