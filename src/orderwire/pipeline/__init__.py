@@ -7,7 +7,7 @@ Its packages follow the data, and each imports only those before it:
 3. `decoding`: payloads to columns.
 4. `source` and `storage`: those columns as a DataFrame, or in Delta tables.
 5. `sequences`, `journal` and `account`: what has arrived, what is committed, and what is missing.
-6. `maintenance`: merging files, and removing old rows.
+6. `maintenance` and `views`: merging files and removing old rows; the views of a tag table.
 7. `ingestion`: the loop that uses all of these.
 8. `erasure`, `queries` and `analysis`: the jobs on a filled lake, and on traces.
 

@@ -38,7 +38,7 @@ def _required_without_files(
         "Decoding": "--format --schema* --key-schema-file --message-type --unframed --decode-keys "
         "--declared-only --epoch-unit --base64-decimals --decimal-comma --charset --time-* "
         "--csv-delimiter --bad-fields --dead-letters-max --retry-dead-letters --freeze-types "
-        "--trim-headers --tag-list",
+        "--trim-headers --tag-list --shifts",
         "Expert: batches and maintenance": "--rows-max --retain-hours --override-retention "
         "--target-mib "
         "--no-maintenance",
@@ -251,6 +251,14 @@ def _required_without_files(
     multiple=True,
     help="For --format tags: a further list of named readings, such as "
     "path=data.points,name=id,value=val,time=ts,quality=q. Repeatable.",
+)
+@click.option(
+    "--shifts",
+    metavar="[NAME=]HH:MM",
+    multiple=True,
+    callback=values.shifts,
+    help="For --format tags: when a shift starts in --time-zone, such as 06:00 or Early=06:00. "
+    "Repeatable. The table remembers them for its views.",
 )
 @click.option(
     "--dead-letters-max",

@@ -21,6 +21,7 @@ _TYPED_OPTIONS = (
     "upsert",
     "freeze_types",
     "trim_headers",
+    "shifts",
 )
 """The options that need a typed table. --types has its own check, because --file takes it too."""
 _FILE_OPTIONS = ("files", "lake_path", "master", "memory_mib", "as_json", "config", "log_level")
@@ -124,6 +125,8 @@ def check_options(context: click.Context) -> None:
         _refuse(context, "needs --table NAME", (*_TYPED_OPTIONS, "registry_config").__contains__)
     if table is not None and source_format not in (*FORMATS, "orderwire"):
         raise click.UsageError(f"--table needs --format {DEFAULT}, not {source_format!r}")
+    if source_format != "tags":
+        _refuse(context, "needs --format tags", "shifts".__eq__)
     if table is not None and given["trace_topics"]:
         raise click.UsageError("--table does not apply to --trace-topic; run a separate ingest")
     if not given["follow"]:

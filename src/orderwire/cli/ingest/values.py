@@ -52,6 +52,18 @@ def units(
     return units_by_field(given)
 
 
+def shifts(
+    _context: click.Context, _option: click.Parameter, given: tuple[str, ...]
+) -> tuple[str, ...]:
+    """Check each `[NAME=]HH:MM` before Spark starts."""
+    if given:
+        from orderwire.pipeline.views.calendar import checked_shifts  # imports Arrow
+
+        with reported_as(click.BadParameter, OptionError):
+            checked_shifts(given)
+    return given
+
+
 def schema_files(
     context: click.Context, option: click.Parameter, given: tuple[str, ...]
 ) -> dict[int | None, str]:

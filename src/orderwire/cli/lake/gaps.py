@@ -80,9 +80,9 @@ def command(
 ) -> None:
     """List what was published but is not in the tables. Needs no Java.
 
-    Exits with status 1 if anything selected is lost, unknown or duplicated, unless `orderwire lake
-    explain` has a reason for it. A table, source, topic or time that the lake has no account of is
-    unknown.
+    Exits with status 1 if anything selected is lost, unknown, duplicated or late, unless `orderwire
+    lake explain` has a reason for it. A table, source, topic or time that the lake has no account
+    of is unknown.
 
     Example: orderwire lake gaps --lake lake --source fleet/r1 --start 2026-01-31T09:30
     """

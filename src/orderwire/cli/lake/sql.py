@@ -26,7 +26,12 @@ from orderwire.cli.shell.errors import reported_as
 from orderwire.cli.shell.help import SectionedCommand
 from orderwire.cli.shell.output import escape_controls, progress
 from orderwire.pipeline.errors import OptionError
-from orderwire.pipeline.queries.names import SHOW_TABLES, checked_time_zone, table_names
+from orderwire.pipeline.queries.names import (
+    SHOW_TABLES,
+    checked_time_zone,
+    listed_names,
+    table_names,
+)
 from orderwire.pipeline.queries.rows import Rows
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.server.sql.errors import Code, SqlError
@@ -93,7 +98,7 @@ def command(
         if dialect == "mysql":
             rows = asyncio.run(_with_duckdb(lake, statement, time_zone))
         elif SHOW_TABLES.fullmatch(statement):
-            rows = Rows.of([("table", "string")], ([name] for name in table_names(lake)))
+            rows = Rows.of([("table", "string")], ([name] for name in listed_names(lake)))
         else:
             rows = _with_spark(lake, statement, time_zone, master)
         with closing(rows):

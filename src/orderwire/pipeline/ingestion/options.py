@@ -21,6 +21,7 @@ from orderwire.pipeline.ingestion.topic_source import OWN_FORMAT, TopicSource
 from orderwire.pipeline.log.exclusion import Exclusion
 from orderwire.pipeline.maintenance.settings import Maintenance
 from orderwire.pipeline.spark import compat
+from orderwire.pipeline.views.calendar import checked_shifts
 
 Transform = Callable[[DataFrame], DataFrame]
 
@@ -57,6 +58,7 @@ class IngestOptions:
     upsert: bool = False
     freeze_types: bool | None = None
     trim_headers: bool = False
+    shifts: tuple[str, ...] = ()
     dead_letters_max: int | None = None
     retry_dead_letters: bool = False
 
@@ -79,6 +81,8 @@ class IngestOptions:
             raise OptionError(f"table_per={self.table_per!r}; expected 'topic' or 'type'")
         self.payload.check()
         name = self.payload.payload_format
+        if checked_shifts(self.shifts) and name != "tags":
+            raise OptionError("option --shifts needs --format tags")
         if self.partition_by and format_of(self.payload).table_columns is not None:
             raise OptionError(f"--format {name} keeps its files by day; omit --partition-by")
         if self.upsert and format_of(self.payload).columns is not None:

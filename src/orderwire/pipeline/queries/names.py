@@ -3,12 +3,20 @@
 import difflib
 import re
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import compress
 
 import pyarrow as pa
 
 from orderwire.base.zones import zone_names
-from orderwire.pipeline.errors import OptionError
+from orderwire.pipeline.account.unchecked import fleet_tables
+from orderwire.pipeline.decoding.formats.tags.columns import is_tag_table
+from orderwire.pipeline.errors import OptionError, PipelineError
+from orderwire.pipeline.storage.concurrency import concurrently
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.pipeline.storage.tables import DEAD_SUFFIX, TABLES
+from orderwire.pipeline.views.catalog import VIEWS, TagView, has_views
 
 DATABASE = "lake"
 """`lake.plant` also names the table `plant`, because SQL tools expect a database."""
@@ -37,6 +45,38 @@ def find_table(lake: Lake, name: str) -> str | None:
     if name in found:
         return name
     return found[0] if len(found) == 1 else None
+
+
+def listed_names(lake: Lake) -> dict[str, bool]:
+    """Return the names that a query can read, in order, and whether each is a view.
+
+    It opens the tables that may be tag tables.
+    """
+    names = dict.fromkeys(table_names(lake), False)
+    wide = set(TABLES)
+    with suppress(PipelineError):
+        wide.update(fleet_tables(lake))
+    others = [name for name in names if name not in wide and not name.endswith(DEAD_SUFFIX)]
+    tag_tables = compress(others, concurrently(lake.root, partial(has_views, lake), others))
+    taken = set(map(str.lower, names))
+    views = (TagView(table, kind).name for table in tag_tables for kind in VIEWS)
+    names |= {name: True for name in views if name.lower() not in taken}
+    return dict(sorted(names.items()))
+
+
+def find_source(lake: Lake, name: str) -> str | TagView | None:
+    """Return the table or else the view that a name means, with or without the database."""
+    database, _, unqualified = name.partition(".")
+    for each in (name, unqualified) if database.lower() == DATABASE else (name,):
+        if table := find_table(lake, each):
+            lake.declare(table)
+            return table
+        start, _, kind = each.rpartition("_")
+        if kind.lower() in VIEWS and (table := find_table(lake, start)):
+            lake.declare(table)
+            if is_tag_table(lake.schema(table).names):
+                return TagView(table, kind.lower())
+    return None
 
 
 class UnknownTableError(OptionError):

@@ -16,15 +16,15 @@ from pyspark.sql import DataFrame, SparkSession
 
 from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.queries.names import (
-    DATABASE,
     SHOW_TABLES,
-    find_table,
-    table_names,
+    find_source,
+    listed_names,
     unknown_table,
 )
 from orderwire.pipeline.queries.plans import ParsedQuery, PlanOutline, TableReference
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.user_settings import user_settings
+from orderwire.pipeline.spark.zones import align_zones
 from orderwire.pipeline.storage.lake import Lake
 
 _PARTITIONS = "spark.sql.shuffle.partitions"
@@ -80,11 +80,12 @@ class LakeSession:
     def run(self, statement: str, time_zone: str | None = None) -> DataFrame:
         """See `run_statement`."""
         statement = statement.rstrip("; \t\r\n")
+        align_zones(self._session, f"{time_zone} {statement}")
         if time_zone is not None:
             self._session.conf.set("spark.sql.session.timeZone", time_zone)
         try:
             if SHOW_TABLES.fullmatch(statement):
-                return self._texts(table=list(table_names(self._lake)))
+                return self._texts(table=list(listed_names(self._lake)))
             if described := _DESCRIBE.fullmatch(statement):
                 types = dict(self._query(f"SELECT * FROM {described[1]}").dtypes)
                 return self._texts(column=list(types), type=list(types.values()))
@@ -148,22 +149,18 @@ class LakeSession:
         return views
 
     def _source(self, reference: TableReference) -> _Source | None:
-        database, _, unqualified = reference.name.partition(".")
-        table = find_table(self._lake, reference.name)
-        if table is None and database.lower() == DATABASE:
-            table = find_table(self._lake, unqualified)
-        if table is None:
+        if (found := find_source(self._lake, reference.name)) is None:
             return None
-        self._lake.declare(table)
+        name, table = (found, found) if isinstance(found, str) else (found.name, found.table)
         if reference.version is None:
-            return _Source(table)
+            return _Source(name)
         newest = self._lake.existing(table).version()
         if not _VERSION.fullmatch(reference.version) or int(reference.version) > newest:
             wanted = f"version {reference.version}" if reference.version else "versions by time"
             raise OptionError(
                 f"table {table} has no {wanted}; give VERSION AS OF with a number up to {newest}"
             )
-        return _Source(table, int(reference.version))
+        return _Source(name, int(reference.version))
 
 
 def _is_plain(reference: TableReference) -> bool:

@@ -26,6 +26,8 @@ VERSION = tuple(int(each) for each in pyspark.__version__.split(".")[:2])
 
 HAS_ADMISSION_CONTROL = VERSION >= (4, 2)
 """Whether Spark passes a Python stream reader its position and a limit in `latestOffset`."""
+HAS_ARROW_FUNCTIONS = VERSION >= (4, 1)
+"""Whether PySpark has `arrow_udf`."""
 HAS_SKETCHES = VERSION >= (4, 1)
 """Whether Spark SQL has the functions for KLL sketches."""
 JAVA_MAJOR_MAX = None if VERSION >= (4, 2) else 22
@@ -99,6 +101,15 @@ def require_sketches(feature: str) -> None:
         raise OptionError(
             f"{feature} needs the KLL sketches of Spark 4.1 or later, and this is PySpark "
             f"{pyspark.__version__}"
+        )
+
+
+def require_arrow_functions(feature: str) -> None:
+    """Raise OptionError if this PySpark has no functions of Arrow arrays."""
+    if not HAS_ARROW_FUNCTIONS:
+        raise OptionError(
+            f"{feature} needs PySpark 4.1 or later, and this is {pyspark.__version__}; upgrade it, "
+            "or use `orderwire lake sql --dialect mysql`"
         )
 
 

@@ -14,6 +14,10 @@ from orderwire.trace.violation_schema import VIOLATIONS
 
 DEAD_SUFFIX = "_dead_letters"
 """Ends the name of a typed table's dead-letter table."""
+DECLARED = "orderwire.declared"
+"""A table property with the declared fields, as a `Kind` in JSON."""
+SHIFTS = "orderwire.shifts"
+"""A table property with the values of `--shifts`, separated by commas."""
 UPSERT = "orderwire.upsert"
 """A table property that is `true` if the table has one row per key."""
 

@@ -13,12 +13,13 @@ from orderwire.base import OrderwireError
 from orderwire.pipeline.queries.names import (
     DATABASE,
     VirtualTables,
-    find_table,
-    table_names,
+    find_source,
+    listed_names,
     unknown_table,
 )
 from orderwire.pipeline.queries.rows import Columns
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.pipeline.views.catalog import TagView
 from orderwire.server.sql.dialect import quoted_name
 from orderwire.server.sql.errors import Code, SqlError
 from orderwire.server.sql.values import mysql_type
@@ -74,25 +75,22 @@ def check_database(name: str | None) -> None:
 
 
 def information_schema(lake: Lake) -> VirtualTables:
-    """Return the tables to query. Those about keys, views and the like are empty."""
+    """Return the tables to query. Those about keys, routines and the like are empty."""
     return {f"information_schema.{name}": partial(_information, lake, name) for name in _SCHEMAS}
 
 
-def table_named(lake: Lake, name: str) -> str:
-    """Return the table that a name means, with or without the database. Raises OrderwireError."""
-    database, _, unqualified = name.partition(".")
-    table = find_table(lake, name)
-    if table is None and database.lower() == DATABASE:
-        table = find_table(lake, unqualified)
-    if table is None:
+def source_named(lake: Lake, name: str) -> str | TagView:
+    """Return the table or the view that a name means. Raises OrderwireError."""
+    if (found := find_source(lake, name)) is None:
         raise SqlError(str(unknown_table(lake, name)), Code.UNKNOWN_TABLE)
-    lake.declare(table)
-    return table
+    return found
 
 
 def columns_of(lake: Lake, name: str) -> Columns:
     """Return a table's columns. Raises OrderwireError."""
-    return [(each.name, _spark_type(each.type)) for each in lake.schema(table_named(lake, name))]
+    found = source_named(lake, name)
+    schema = lake.schema(found) if isinstance(found, str) else found.schema
+    return [(each.name, _spark_type(each.type)) for each in schema]
 
 
 def _spark_type(kind: pa.DataType) -> str:
@@ -152,10 +150,14 @@ def _rows(lake: Lake, name: str) -> Iterator[_Row]:
             "default_collation_name": _COLLATION,
         }
     elif name == "tables":
-        for table in table_names(lake):
-            yield _of_table(table) | {"table_type": "BASE TABLE", "table_comment": ""}
+        for table, is_view in listed_names(lake).items():
+            kind = "VIEW" if is_view else "BASE TABLE"
+            yield _of_table(table) | {"table_type": kind, "table_comment": ""}
+    elif name == "views":
+        listed = listed_names(lake)
+        yield from (_of_table(each) | {"is_updatable": "NO"} for each in listed if listed[each])
     elif name == "columns":
-        for table in table_names(lake):
+        for table in listed_names(lake):
             # An unreadable table must not hide the others. A query of it reports the cause.
             with suppress(OrderwireError):
                 yield from _column_rows(table, columns_of(lake, table))

@@ -18,6 +18,8 @@ from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.reader.database import LakeCursor, LakeReader
 from orderwire.pipeline.storage.reader.scans import Scan
 from orderwire.pipeline.storage.reader.spelling import quoted
+from orderwire.pipeline.views.catalog import TagView
+from orderwire.pipeline.views.sources import view_source
 from orderwire.server.sql import catalog
 from orderwire.server.sql.dialect import Token
 from orderwire.server.sql.errors import Code, OutOfMemoryError, SqlError
@@ -59,6 +61,8 @@ class _Tables:
         self._virtual = virtual
         self._made: dict[str, pa.Table] = {}
         """The rows of the virtual tables that the statement has named, by lower-case name."""
+        self._views: dict[str, TagView] = {}
+        """The views that it has named."""
 
     def find(self, name: str) -> tuple[str, pa.Schema]:
         if (lower := name.lower()) in self._virtual:
@@ -68,10 +72,15 @@ class _Tables:
         if self._lake.known_version(name) is not None:  # this saves a request to S3
             with suppress(LakeError):
                 return name, self._reading.schema(name)
-        table = catalog.table_named(self._lake, name)
-        return table, self._reading.schema(table)
+        found = catalog.source_named(self._lake, name)
+        if isinstance(found, str):
+            return found, self._reading.schema(found)
+        self._views[found.name] = found
+        return found.name, found.schema
 
     def source(self, scan: Scan) -> str:
+        if view := self._views.get(scan.table):
+            return view_source(self._lake, self._reading, view, scan)
         if (rows := self._made.get(scan.table)) is None:
             return self._reading.source(scan)
         columns = ", ".join(map(quoted, scan.columns)) or "NULL"

@@ -122,6 +122,9 @@ class TypedTable(Landing, Destination):
         self.apply_freezing(self.options.freeze_types)
         if self.declared.fields and self.options.transform is None and self.target.columns:
             self.prepare(kinds.row_schema(self.kind, self.target.occupied_names()), self.kind)
+        elif self._format.table_columns and self.options.transform is None and self.target.columns:
+            # The views get a new zone or new shifts even if no batch follows.
+            self.target.create(self._format.table_columns, kinds.declared_part(self.kind))
 
     def add_topics(self, plans: Mapping[str, Resume]) -> None:
         """Match the topics' dead letters to their positions, and retry them on request."""
@@ -195,6 +198,7 @@ class TypedTable(Landing, Destination):
         self.target = TargetTable(
             self.lake, self.table, self.run_tasks, partition_by, self.options.upsert
         )
+        self.target.shifts = self.options.shifts
         if self.options.transform is None:
             self.target.check_layout(as_tags=self._format.table_columns is not None)
         if self._format.expects_context(self.lake.path(self.table)):

@@ -74,6 +74,7 @@ def ingest_table(
     alarm_topics: Iterable[str] | str = (),
     trim_headers: bool = False,
     tag_list: Iterable[str] | str = (),
+    shifts: Iterable[str] | str = (),
 ) -> TableIngested:
     """Decode the records that a table lacks and append them, each exactly once.
 
@@ -146,6 +147,8 @@ def ingest_table(
             receives all headers.
         tag_list: With the format `tags`, further lists of named readings, each described like
             `path=data.points,name=id,value=val,time=ts,quality=q`. The table remembers them.
+        shifts: With the format `tags`, when the plant's shifts start in `time_zone`, such as
+            `06:00` or `Early=06:00`. The table remembers them for its views.
 
     Raises:
         PipelineError: An argument is invalid, or a topic cannot be continued exactly once.

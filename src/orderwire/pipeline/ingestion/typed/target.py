@@ -23,11 +23,9 @@ from orderwire.pipeline.log.order_columns import CAUSAL
 from orderwire.pipeline.storage.features import check_removable
 from orderwire.pipeline.storage.lake import Lake
 from orderwire.pipeline.storage.snapshot import Snapshot
-from orderwire.pipeline.storage.tables import UPSERT
+from orderwire.pipeline.storage.tables import DECLARED, SHIFTS, UPSERT
 
 _LOG = logging.getLogger(__name__)
-DECLARED = "orderwire.declared"
-"""A table property with the declared fields, as a `Kind` in JSON."""
 WIDENING = "widen"
 """The application id of the commits that change types."""
 
@@ -69,6 +67,8 @@ class TargetTable:
         self.upsert = upsert
         self.columns = pa.schema([])
         self.declared = kinds.EMPTY
+        self.shifts: Sequence[str] = ()
+        """If there are any, `create` stores them."""
         self.remembered = remembered.Remembered(remembered.FORMAT_VERSION)
         """`create` stores it."""
         self.is_legacy = False
@@ -221,6 +221,8 @@ class TargetTable:
         version = self.lake.version(self.name)
         self.check_columns(version)
         properties = {UPSERT: "true"} if self.upsert else {}
+        if self.shifts:
+            properties[SHIFTS] = ",".join(self.shifts)
         if declared.fields or declared.notation:
             properties[DECLARED] = self._encoded(DECLARED, declared)
         wanted = ownership.column_types(schema)

@@ -239,7 +239,7 @@ def _upstream_gaps(lake: Lake, findings: CauseFindings, within_ns: int) -> GapRe
             relevant.add(gap)
             if gap.state == "kept":
                 findings.warn(topic, "kept")
-            elif gap.state != "duplicate":
+            elif gap.state not in ("duplicate", "late"):
                 # The gap of a shared Kafka topic has a pattern that may match every input.
                 findings.warn(gap.topic if "*" in gap.topic else topic, "gap")
     return replace(report, gaps=tuple(gap for gap in report.gaps if gap in relevant))

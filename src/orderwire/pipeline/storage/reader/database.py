@@ -3,7 +3,7 @@
 import math
 import os
 import re
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Lock
@@ -179,6 +179,21 @@ class ExtremeParts(NamedTuple):
     """Those that have too many tags, or that the range of times divides."""
 
 
+class _Stream:
+    """Arrow's interface for rows. Each scan of them starts again."""
+
+    def __init__(self, schema: pa.Schema, batches: Callable[[], Iterator[pa.RecordBatch]]) -> None:
+        self._schema = schema
+        self._batches = batches
+
+    def __arrow_c_schema__(self) -> object:
+        return self._schema.__arrow_c_schema__()
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        reader = pa.RecordBatchReader.from_batches(self._schema, self._batches())
+        return reader.__arrow_c_stream__(requested_schema)
+
+
 class LakeCursor:
     """One statement's cursor, which sees one version of each table.
 
@@ -197,6 +212,10 @@ class LakeCursor:
         self._result: pa.RecordBatchReader | None = None
         """The last result of `execute`, until the next use of the cursor closes it."""
         self._is_interrupted = False
+        self._producers: set[LakeCursor] = set()
+        """The cursors that produce the rows of `register_stream` at present."""
+        self._failure: Exception | None = None
+        """The error of such a producer, of which DuckDB keeps only the text."""
 
     def version(self, table: str) -> LakeVersion:
         """Return the version of a table that this statement sees."""
@@ -266,7 +285,7 @@ class LakeCursor:
     def _comparisons(self, scan: Scan) -> list[FileComparison]:
         """Evaluate the conditions, and leave out those by which no file can be skipped."""
         version = self.version(scan.table)
-        known = self._evaluated({text for each in scan.conditions for text in each.values})
+        known = self.evaluated({text for each in scan.conditions for text in each.values})
         comparisons = []
         for column, operator, texts in scan.conditions:
             values = [known[text] for text in texts if known[text] is not None]
@@ -274,7 +293,7 @@ class LakeCursor:
                 comparisons.append(FileComparison(column, operator, values))
         return comparisons
 
-    def _evaluated(self, constants: Collection[str]) -> dict[str, object]:
+    def evaluated(self, constants: Collection[str]) -> dict[str, object]:
         """Return the values of expressions. A dashboard's panels share most of them."""
         shared = self._reader.constants
         known = {text: shared[text] for text in constants if text in shared}
@@ -285,13 +304,33 @@ class LakeCursor:
             self._reader.constants = kept | small
         return known
 
-    def register(self, rows: pa.Table) -> str:
+    def register(self, rows: pa.Table | _Stream) -> str:
         """Return a name under which this statement can read these rows."""
         self._end_result()
         self._registered += 1
         name = f"\x01{self._registered}"
         self._cursor.register(name, rows)
         return quoted(name)
+
+    def register_stream(
+        self, schema: pa.Schema, produce: Callable[["LakeCursor"], Iterable[pa.Table]]
+    ) -> str:
+        """Like `register`, for rows that are produced while they are read, with another cursor."""
+
+        def batches() -> Iterator[pa.RecordBatch]:
+            with self._reader.reading() as producer:
+                producer._versions = self._versions
+                self._producers.add(producer)
+                try:
+                    for rows in produce(producer):
+                        yield from rows.to_batches()
+                except Exception as error:
+                    self._failure = error
+                    raise
+                finally:
+                    self._producers.remove(producer)
+
+        return self.register(_Stream(schema, batches))
 
     def execute(self, sql: str) -> pa.RecordBatchReader:
         """Start a single query. Its result ends with the next use of this reading."""
@@ -330,6 +369,8 @@ class LakeCursor:
     def interrupt(self) -> None:
         """End the statement. Repeat the call, because DuckDB misses it just before a query."""
         self._is_interrupted = True
+        for producer in list(self._producers):
+            producer.interrupt()
         with suppress(duckdb.ConnectionException):
             self._cursor.interrupt()
 
@@ -357,7 +398,7 @@ class LakeCursor:
             yield
         except (duckdb.Error, DeltaError, OSError) as error:
             self._check()
-            raise self._explanation(error) from None
+            raise self._failure or self._explanation(error) from None
 
     def _explanation(self, error: Exception) -> Exception:
         text = str(error)

@@ -134,9 +134,11 @@ class LakeVersion:
             return isinstance(value, datetime) and value.tzinfo is None
         return type(value) is {pa.string(): str, pa.date32(): date, pa.bool_(): bool}.get(kind)
 
-    def matching(self, comparisons: Sequence[FileComparison]) -> list[TableFile]:
+    def matching(
+        self, comparisons: Sequence[FileComparison], among: Sequence[TableFile] | None = None
+    ) -> list[TableFile]:
         """Return the files that may have a row which satisfies all comparisons."""
-        files = self.files
+        files = self.files if among is None else list(among)
         for column, operator, values in comparisons:
             if operator == "is null":
                 nulls = self.statistic("null_count", column)

@@ -138,11 +138,18 @@ def compare(operator: str, left: Value, right: Value) -> Value:
         return condition(test)
     if left.instant and operator not in ("<>", "<=>"):
         return _instant_compared(operator, left, as_datetime(right), test)
+    if left.kind is SqlKind.DATE and first != left.sql and operator not in ("<>", "<=>"):
+        sides = (each for each in (">=", "<=") if operator == "=" or each[0] in operator)
+        return condition(test, [Bound(left.sql, it, [_day_of(second)], False) for it in sides])
     if operator == "=":
         return _among(left, [right], first, [second], test)
     if first == left.sql and operator[0] in "<>" and operator not in ("<>", "<=>"):
         return condition(test, [Bound(first, ">=" if ">" in operator else "<=", [second], False)])
     return condition(test)
+
+
+def _day_of(moment: str) -> str:
+    return f"CAST({moment} AS DATE)"
 
 
 def listed(values: Sequence[Value]) -> list[str]:
@@ -168,6 +175,8 @@ def _among(
 ) -> Value:
     if key == column.stored:
         return condition(test, [Bound(key, "=", keys)])
+    if column.kind is SqlKind.DATE:
+        return condition(test, [Bound(column.sql, "=", list(map(_day_of, keys)), False)])
     if column.ignores_case and all(each.kind is SqlKind.TEXT for each in options):
         return condition(test)
     if any(each.kind is not SqlKind.TEXT or each.literal is None for each in options):
@@ -215,7 +224,8 @@ def _instant_compared(operator: str, column: Value, constant: Value, by_local_ti
 def between(value: Value, low: Value, high: Value) -> Value:
     """Return the result of BETWEEN, for which all three operands get one type."""
     middle, first, last = comparable([value, low, high], in_order=True)
-    if not ((value.is_column and value.kind is low.kind is high.kind) or value.instant):
+    is_alike = value.kind is low.kind is high.kind or value.kind is SqlKind.DATE
+    if not ((value.is_column and is_alike) or value.instant):
         return condition(f"{middle} BETWEEN {first} AND {last}")
     above = compare(">=", value, low)
     below = compare("<=", value, high)
