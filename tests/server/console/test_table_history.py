@@ -159,6 +159,23 @@ def test_a_sparkplug_metric_holds_from_its_birth_until_a_death(tmp_path, read):
     assert held_ms(read, topics[0], start=START + 4 * HOUR) == 4 * HOUR
 
 
+def test_retained_and_queued_values_hold_from_their_arrival(tmp_path, read, account):
+    readings = [
+        (None, "a", "n", "ON", "replayed", START - DAY),
+        (None, "a", "n", "OFF", "replayed", START + 2 * HOUR),
+        (START + 6 * HOUR - 1, "a", "n", "IDLE", "queued"),
+        (START + 9 * HOUR, "a", "n", "ON", "ambiguous_time"),
+    ]
+    write_tags(tmp_path / "t", readings)
+    account(
+        ("**", "unknown", START + HOUR, START + 2 * HOUR),
+        ("**", "late", START + 4 * HOUR, START + 6 * HOUR),
+    )
+    ((series,),) = read(topic=("a",), tag=("n",))["charts"]
+    hours = {state["text"]: sum(state["held_ms"]) / HOUR for state in series["states"]}
+    assert hours == {"ON": 1 + 15, "OFF": 2, "IDLE": 3}
+
+
 def test_the_reading_that_ends_a_gap_holds_although_its_clock_has_seconds(tmp_path, read, account):
     write_tags(tmp_path / "t", [(START + HOUR, "a", "n", 1)])
     account(("a", "lost", START, START + HOUR + 900))
@@ -169,7 +186,7 @@ def test_no_value_holds_beyond_what_the_lake_knows(tmp_path, read, account, monk
     def unreadable(_):
         raise LakeError("corrupt")
 
-    write_tags(tmp_path / "t", [(START, "a", "n", 1), (None, "a", "n", 2, "replayed")])
+    write_tags(tmp_path / "t", [(START, "a", "n", 1)])
     before = time.time_ns() // 10**6
     held = held_ms(read, start=0, end=before + 999 * DAY)
     assert before <= START + held <= time.time_ns() // 10**6 + 1

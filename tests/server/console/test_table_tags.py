@@ -30,8 +30,8 @@ def test_each_tag_has_its_last_reading_and_age(table):
         (9, "Küche/a", "state", "ON"),
         (9, "Küche/a", "state", "OFF"),
         (8, "Küche/a", "state", "late"),
-        (None, "Küche/a", "state", "stale", "replayed"),
-        (None, "b", "retained", 4, "replayed"),
+        (None, "Küche/a", "state", "stale", "replayed", 7),
+        (None, "b", "retained", 4, "replayed", 1),
         (1, "b", "n", 1),
         (2, "b", "n", 2, "Bad"),
         (3, "c", "image", b"\xff" * 999),
@@ -43,7 +43,7 @@ def test_each_tag_has_its_last_reading_and_age(table):
     assert [tuple(map(row.get, keys)) for row in rows] == [
         ("state", 9, None, "OFF", None, None),
         ("n", 2, 2, None, None, "Bad"),
-        ("retained", None, 4, None, None, "replayed"),
+        ("retained", 1, 4, None, None, "replayed"),
         ("image", 3, None, None, 999, None),
         ("log", 4, None, "x" * 100 + "…", None, None),
     ]
@@ -51,6 +51,22 @@ def test_each_tag_has_its_last_reading_and_age(table):
     assert list(numbers(table, q=" STATE kÜche")) == ["Küche/a.state"]
     assert listed(table, q=".*")["total"] == 0
     assert list(numbers(table, sort="age_s", size=2, page=1)) == ["c.image", "b.n"]
+
+
+def test_a_changed_retained_value_is_the_last_one_and_as_old_as_its_arrival(table):
+    write_tags(table, [(1, "relay", "value", "ON"), (2, "meter", "value", 7)])
+    write_tags(table, [(None, "relay", "value", "OFF", "replayed", 3)])
+    rows = listed(table, sort="age_s")["rows"]
+    assert [(row["text"], row["time_ms"], row["is_arrival"]) for row in rows] == [
+        ("OFF", 3, True),
+        (None, 2, False),
+    ]
+
+
+def test_a_sparkplug_metric_with_rows_under_its_births_topic_is_one_tag(table):
+    birth, data = (f"spBv1.0/hall/{kind}/edge/pump" for kind in ("DBIRTH", "DDATA"))
+    write_tags(table, [(1, birth, "rpm", 1), (1, birth, "serial", 42), (2, data, "rpm", 2)])
+    assert numbers(table) == {f"{data}.rpm": 2, f"{data}.serial": 42}
 
 
 @pytest.mark.parametrize("case", CLOCKS)

@@ -98,9 +98,9 @@ def test_an_open_page_follows_a_new_table_through_a_restart_of_the_console(page,
 
 def test_a_tables_history_with_its_gaps_and_its_view_in_the_url(page, site):
     lossy, whole = ingest_with_a_gap(site.broker, site.lake)
-    page.goto(f"{site.url}#tables?table=marked")
-    page.get_by_role("checkbox", name=MARKUP * 3).wait_for()
-    page.locator("select[name=range]").select_option("all")
+    page.goto(f"{site.url}#tables?table=plant")
+    page.get_by_role("button", name="Show all rows").click()
+    page.locator("select[name=table]").select_option(label="marked")
     page.get_by_role("checkbox", name=MARKUP, exact=True).check()
     figures = [MARKUP, *["1.5"] * 3, "1", "100 %"]
     expect(card(page, f'["{MARKUP * 3}"]').locator("td")).to_have_text(figures)
@@ -239,6 +239,7 @@ def test_tags_are_found_drawn_in_local_time_and_downloaded(page, site):
     page.goto(f"{site.url}#tables?table=tagged&from=2025-10-25T22:00&to=2025-10-26T23:00")
     tags = card(page, "Tags")
     expect(cells(tags, "Last value").first).to_have_text("3 B replayed")
+    expect(cells(tags, "Age").first).to_contain_text("≥")
     expect(tags).to_contain_text("of 23")
     tags.get_by_placeholder("Filter").fill("living")
     expect(cells(tags, "Last value")).to_have_text(["OFF", "0"])
@@ -296,6 +297,7 @@ def test_a_phone_shows_the_first_readings_scrolls_over_them_and_sorts(browser, s
     readings = [(began + n * 1_000, "boiler", "celsius", it) for n, it in enumerate((70, 95, 80))]
     write_tags(site.lake / "new", [*readings, (began - HOUR, "old", "value", 1, "ambiguous_time")])
     with browser.new_page(viewport=PHONE, has_touch=True, is_mobile=True) as page:
+        page.set_default_timeout(DEADLINE_S * 1_000)
         page.goto(f"{site.url}#tables?table=new&topic=boiler&tag=celsius&range=24h")
         page.get_by_role("button", name="Age").tap()
         expect(cells(page, "Last value")).to_have_text(["1 ambiguous time", "80"])

@@ -36,9 +36,12 @@ CLOCKS = {  # each reading's time and arrival in seconds from now, and which one
 
 
 def tag_rows(readings):
-    """A reading is milliseconds, topic, tag, value and optionally quality, in the log's order."""
+    """A reading is milliseconds, topic, tag, value, and optionally quality and time of arrival.
 
-    def row(offset, time_ms, topic, tag, value, quality=None):
+    The readings are in the log's order.
+    """
+
+    def row(offset, time_ms, topic, tag, value, quality=None, arrival_ms=None):
         values = {{str: "text", bytes: "bytes"}.get(type(value), "number"): value}
         if isinstance(value, bool):
             values = {"number": float(value), "text": json.dumps(value)}
@@ -49,7 +52,7 @@ def tag_rows(readings):
             **values,
             "quality": quality,
             "_offset": offset,
-            "_timestamp_ms": time_ms or 10**12,
+            "_timestamp_ms": arrival_ms or time_ms or 10**12,
         }
 
     rows = [row(offset, *reading) for offset, reading in enumerate(readings)]

@@ -1,14 +1,13 @@
 """The gaps that `orderwire lake gaps` reports, for one view of one table."""
 
 from collections.abc import Iterable, Sequence
-from itertools import chain
 from math import inf
 
 from msgspec.structs import replace
 
 from orderwire.base import NS_PER_MS
-from orderwire.base.intervals import Interval, union
-from orderwire.base.names import decode, topic_name
+from orderwire.base.intervals import Interval
+from orderwire.base.names import decode
 from orderwire.pipeline.account.amendments.explanations import EXPLANATIONS, explained
 from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.lakes import combined, ingests_of, table_report
@@ -16,22 +15,21 @@ from orderwire.pipeline.account.report import AFTER_ACCOUNT, GapReport
 from orderwire.pipeline.account.startups import with_summed_startups
 from orderwire.pipeline.account.unchecked import fleet_tables
 from orderwire.pipeline.errors import PipelineError
+from orderwire.pipeline.views.accounts import account_of, known_until
+from orderwire.pipeline.views.holding import Holding, account_topics
 from orderwire.recorder.incidents.coverage import beyond_account
 from orderwire.records.status.gaps import Gap
 from orderwire.server.console.polling import Row
 from orderwire.server.console.tables.scans import Scanner
 from orderwire.server.console.tables.schema import is_topic_column
-from orderwire.server.console.tables.selection import related_topics, selection_of
-from orderwire.server.console.tables.view import TIME_US_MAX, View
+from orderwire.server.console.tables.selection import selection_of
+from orderwire.server.console.tables.view import View
 
 LISTED_MAX = 100
 """The newest gaps are listed. All are shaded, except start-ups."""
 STARTUPS_LISTED_MAX = 10
 SHADES_MAX = 500
 _TOPICS_MAX = 1_000
-_NEVER_US = 2**62
-_HARMLESS = ("duplicate", "startup")
-"""The gaps that hide no change of a value."""
 
 
 def read_gaps(table: Scanner, view: View) -> Row:
@@ -75,41 +73,27 @@ def _with_open_end(gap: Gap, report: GapReport) -> Gap:
     ends_ms = [
         (each.end_ns or 0) // NS_PER_MS
         for each in report.coverage
-        if each.source == gap.source and each.has_status and not each.has_ended
+        if each.source == gap.source and each.has_status
+        if not (each.has_stopped or each.has_ended)
     ]
     is_ongoing = gap.state == "unknown" and gap.bounds[1] >= max(ends_ms, default=inf) * NS_PER_MS
     return replace(gap, end_ns=None) if is_ongoing else gap
 
 
-def unknown_times(table: Scanner, views: Sequence[View], now_ns: int) -> list[list[Interval]]:
-    """Return for each view the microseconds in which the table may lack one of its readings.
-
-    They include the future, and the time since an ingest last worked on the table.
-    """
+def holdings(table: Scanner, views: Sequence[View]) -> list[Holding]:
+    """Return for each view the rule by which its values hold."""
     try:
         report = _report(table)
     except PipelineError:  # `read_gaps` gives the reason
-        return [[(0, _NEVER_US)] for _ in views]
-    known_us = now_ns // 1_000
-    if report.as_of_ns is not None:
-        newest = (file.last_us for file in table.files if file.last_us < TIME_US_MAX)
-        known_us = min(known_us, max(report.as_of_ns // 1_000, next(newest, 0)))
-    found = []
-    for view in views:
-        gaps = _concerning(report, table, view, start_ms=0).gaps
-        intervals = [_interval_us(gap) for gap in gaps if gap.state not in _HARMLESS]
-        found.append(union([*intervals, (known_us, _NEVER_US)]))
-    return found
-
-
-def _interval_us(gap: Gap) -> Interval:
-    return (gap.start_ns or 0) // 1_000, _NEVER_US if gap.end_ns is None else gap.end_ns // 1_000
+        return [Holding((), known_us=0) for _ in views]
+    known_us = known_until(report, table.reading.version(table.name))
+    return [Holding(_concerning(report, table, view, start_ms=0).gaps, known_us) for view in views]
 
 
 def _concerning(report: GapReport, table: Scanner, view: View, start_ms: int) -> GapReport:
     """Keep what may concern the view's tags or devices, from this time to the view's end."""
     by = table.grouping(view)
-    topics = [topic_name(each) for topic in view.topic for each in chain(*related_topics(topic))]
+    topics = account_topics(view.topic)
     # The account may know a Kafka topic under another name. Its gaps must then not be hidden.
     if is_topic_column(by) and all(select(report, topics=name).coverage for name in view.device):
         topics += view.device
@@ -124,13 +108,12 @@ def _concerning(report: GapReport, table: Scanner, view: View, start_ms: int) ->
 
 def _report(table: Scanner) -> GapReport:
     """Return the table's own account, or else its topics' part of the account of a fleet."""
-    ingests = list(ingests_of(table.lake))
-    own = [(home, name) for home, name in ingests if home is table.lake and name == table.name]
-    report = combined([table_report(*each) for each in own])
+    report = account_of(table.lake, table.name, table.reading.version(table.name))
     if report.coverage or report.gaps or not {"_topic_name", "_robot"} <= table.groupings.keys():
         return report
     if table.name not in fleet_tables(table.lake):
         return report
+    ingests = ingests_of(table.lake)
     fleet = combined([table_report(*each) for each in ingests if each[0] is not table.lake])
     if not (fleet.coverage or fleet.gaps):
         return report

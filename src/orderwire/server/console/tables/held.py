@@ -1,10 +1,5 @@
-"""The statistics per interval of a series whose value holds until its next reading.
+"""The statistics per interval of a series whose values hold. Times are microseconds since 1970."""
 
-A gap may hide a reading, so a value holds only until the next gap starts. A reading within a gap
-holds for no time at all. Times are microseconds since 1970.
-"""
-
-from collections.abc import Sequence
 from typing import TypeAlias
 
 import numpy as np
@@ -12,15 +7,13 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.base.intervals import Interval
+from orderwire.pipeline.views.holding import Holding
 from orderwire.server.console.polling import Row
 
 STATES_MAX = 32
 """Further texts of a series count as one state."""
 READINGS_MAX = 120
 """A series with up to this many numbers also lists them."""
-GAP_END_TOLERANCE_US = 2_000_000
-"""Gaps have record times, so the reading that ends one often has a slightly earlier time itself."""
 _NO_STATE = -1
 
 _Integers: TypeAlias = npt.NDArray[np.int64]
@@ -31,16 +24,16 @@ _States: TypeAlias = npt.NDArray[np.int8]
 class HeldSeries:
     """Takes readings in the order of their times, and keeps only the last one."""
 
-    def __init__(self, start: int, end: int, interval: int, gaps: Sequence[Interval]) -> None:
-        """The gaps are disjoint and in order, and the last one never ends."""
+    def __init__(self, start: int, end: int, interval: int, holding: Holding) -> None:
         self._start = start
         self._end = end
         self._interval = interval
+        self._holding = holding
+        self.carried_since = holding.carried_since(start)
+        """The earliest time of a reading that can still hold at the start."""
         self._slots = np.arange(start - start % interval, end, interval)
         """The start of each interval. The arrays from `_min` to `_area` have the same order."""
-        self._gap_starts, gap_ends = np.array(gaps, np.int64).T
-        tolerances = np.minimum(GAP_END_TOLERANCE_US, (gap_ends - self._gap_starts) // 2)
-        self._gap_ends = gap_ends - tolerances
+        self._edges = np.append(self._slots.clip(min=start), end)
         size = len(self._slots)
         self._min = np.full(size, np.inf)
         self._max = np.full(size, -np.inf)
@@ -59,11 +52,6 @@ class HeldSeries:
         """The time of the last reading before the start."""
         self._last = np.int64(0), np.float64(np.nan), np.int8(_NO_STATE)
         """The time, number and state of the latest reading, which may still hold."""
-
-    @property
-    def carried_since(self) -> int:
-        """The earliest time of a reading that can still hold at the start."""
-        return int(self._gap_ends[self._gap_starts <= self._start].max(initial=0))
 
     def add(self, times: _Integers, numbers: _Doubles, texts: pa.ChunkedArray | None) -> None:
         """Add the next readings. They may precede the start."""
@@ -116,33 +104,18 @@ class HeldSeries:
         numbers = np.append(number, numbers)
         states = np.append(state, states)
         self._last = times[-1], numbers[-1], states[-1]
-        ends = np.minimum(times[1:], self._next_gaps(times[:-1]))
-        starts = times[:-1].clip(min=self._start)
-        numbers = numbers[:-1]
-        states = states[:-1]
-        # Where a value holds beyond its interval, each further interval gets a piece of its own.
-        edges = self._slots[1:][(times[0] < self._slots[1:]) & (self._slots[1:] < times[-1])]
-        before = np.searchsorted(times, edges) - 1
-        further_ends = np.minimum(ends[before], edges + self._interval)
-        self._add_pieces(edges, further_ends, numbers[before], states[before])
-        np.minimum.at(ends, before, edges)
-        self._add_pieces(starts, ends, numbers, states)
-
-    def _next_gaps(self, times: _Integers) -> _Integers:
-        """Return the start of the first gap that ends after each of these ascending times."""
-        counts = np.diff(np.searchsorted(times, self._gap_ends), prepend=0)
-        return np.asarray(self._gap_starts.repeat(counts))
+        rows, starts, ends = self._holding.pieces(times[:-1], times[1:], self._edges)
+        self._add_pieces(starts, ends, numbers[rows], states[rows])
 
     def _add_pieces(
         self, starts: _Integers, ends: _Integers, numbers: _Doubles, states: _States
     ) -> None:
         """Add ascending periods, each of which has one reading and lies in one interval."""
         lengths = (ends - starts).astype(float)
-        has_length = lengths > 0
-        with_state = np.flatnonzero(has_length & (states != _NO_STATE))
+        with_state = np.flatnonzero(states != _NO_STATE)
         slots = (starts[with_state] - self._slots[0]) // self._interval
         np.add.at(self._state_held, (states[with_state], slots), lengths[with_state])
-        held = _where(has_length & np.isfinite(numbers))
+        held = _where(np.isfinite(numbers))
         numbers = numbers[held]
         lengths = lengths[held]
         slots, firsts = self._widen(starts[held], numbers)

@@ -1,7 +1,6 @@
 """The series of a view's charts. Their memory does not depend on the number of rows."""
 
 import math
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
@@ -12,7 +11,7 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from orderwire.server.console.polling import Row
-from orderwire.server.console.tables.gaps import unknown_times
+from orderwire.server.console.tables.gaps import holdings
 from orderwire.server.console.tables.held import HeldSeries
 from orderwire.server.console.tables.scans import ORDER, Scanner
 from orderwire.server.console.tables.selection import ViewSelection, any_of, selection_of
@@ -85,9 +84,9 @@ def _held(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list[
     selection = selection_of(table, view)
     sources = range(len(selection.sources))
     numbers = range(len(selection.numbers))
-    gaps = unknown_times(table, [source.view for source in selection.sources], time.time_ns())
+    rules = holdings(table, [source.view for source in selection.sources])
     series = {
-        _Key(source, number): HeldSeries(*view.range_us, interval_ms * 1_000, gaps[source])
+        _Key(source, number): HeldSeries(*view.range_us, interval_ms * 1_000, rules[source])
         for source in sources
         for number in numbers
     }

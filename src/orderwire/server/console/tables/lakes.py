@@ -52,15 +52,13 @@ def read(locations: Sequence[str], reader: str, view: View) -> Row:
     if reader not in _READERS:
         raise LocalProtocolError(f"invalid request: expected one of {', '.join(_READERS)}")
     with _opened(locations, view) as (lake, rows):
-        return rows.run(
-            lambda reading: _READERS[reader](TableVersion(lake, view.table, reading), view)
-        )
+        return rows.run(lambda reading: _READERS[reader](TableVersion(lake, view, reading), view))
 
 
 def download(locations: Sequence[str], view: View) -> Iterator[bytes]:
     """Yield a CSV file from the newest version of a table. Raises OrderwireError, OSError."""
     with _opened(locations, view) as (lake, rows), rows.reading() as reading:
-        yield from csv_pieces(TableVersion(lake, view.table, reading), view)
+        yield from csv_pieces(TableVersion(lake, view, reading), view)
 
 
 @contextmanager

@@ -13,6 +13,8 @@ from orderwire.pipeline.storage.reader.database import LakeCursor
 from orderwire.pipeline.storage.reader.scans import Scan, ScanCondition
 from orderwire.pipeline.storage.reader.spelling import literal, quoted
 from orderwire.pipeline.storage.reader.versions import microseconds
+from orderwire.pipeline.views.rows import TagNames, TagRows
+from orderwire.pipeline.views.series import related_topics
 from orderwire.server.console.tables.schema import (
     chosen,
     column_types,
@@ -44,10 +46,10 @@ class ScannedFile(NamedTuple):
 class Scanner:
     """One version of a table. Times are microseconds since 1970, and ends are exclusive."""
 
-    def __init__(self, lake: Lake, name: str, reading: LakeCursor) -> None:
+    def __init__(self, lake: Lake, view: View, reading: LakeCursor) -> None:
         """Read the table's schema. Raises LocalProtocolError if its rows have no time."""
         self.lake = lake
-        self.name = name
+        self.name = name = view.table
         self.reading = reading
         schema = reading.schema(name)
         self.numbers = numeric_columns(schema)
@@ -57,8 +59,9 @@ class Scanner:
         self.times = time_columns(schema)
         if self.has_tags:  # a reading without a time was replayed, and is older than its record
             del self.times[1:]
+        self._tag_names = _tag_names(view) if self.has_tags else []
         self._live = live_conditions(schema)
-        self.position = f'coalesce(t."{POSITION}", -1)' if POSITION in schema.names else "0"
+        self._position = f'coalesce(t."{POSITION}", -1)' if POSITION in schema.names else "0"
         if not self.times:
             raise LocalProtocolError(
                 f"table {name} has no column of type timestamp, so it has no history to draw"
@@ -98,12 +101,15 @@ class Scanner:
     ) -> str:
         """Return a subquery of the rows in a time range, with the columns of `ORDER`.
 
-        Each time column has its own scan, so that the one for older rows skips most files.
+        Each time column has its own scan, so that the one for older rows skips most files. If
+        the view has tags, only their rows are read, with the topics and times of the SQL views.
         """
+        if self._tag_names:
+            return self._tag_rows(start, end, selected, conditions)
         scans = []
         lacking: list[str] = []
         for at, time in enumerate(self.times):
-            columns = [f"{time.micros} AS micros", f"{self.position} AS position", *selected]
+            columns = [f"{time.micros} AS micros", f"{self._position} AS position", *selected]
             first, last = time.literal(start), time.literal(end, before=True)
             known = [
                 ScanCondition(time.name, ">=", [first]),
@@ -111,18 +117,27 @@ class Scanner:
             ]
             known += (ScanCondition(other.name, "is null", []) for other in self.times[:at])
             where = " AND ".join([*lacking, f"{time.sql} BETWEEN {first} AND {last}", *conditions])
-            source = self.reading.source(self.scan([*columns, where], known))
+            source = self.reading.source(Scan(self.name, self._used([*columns, where]), known))
             scans.append(f"SELECT {', '.join(columns)} FROM {source} AS t WHERE {where}")
             lacking += [f"{time.sql} IS NULL", *self._live]
         return f"({' UNION ALL '.join(scans)})"
 
-    def scan(self, expressions: Sequence[str], conditions: Sequence[ScanCondition]) -> Scan:
-        """Return a scan of the columns to which these expressions refer as `t."name"`."""
+    def _tag_rows(
+        self, start: int, end: int, selected: Sequence[str], conditions: Sequence[str]
+    ) -> str:
+        rows = TagRows(self.reading, self.name)
+        used = [name for name in self._used([*selected, *conditions]) if name != "topic"]
+        parts = (f"FROM {rows.between(names, start, end, used)}" for names in self._tag_names)
+        return (
+            f"(SELECT {', '.join(['micros', 'position', *selected])} "
+            f"FROM ({' UNION ALL '.join(parts)}) AS t WHERE {' AND '.join(conditions) or 'true'})"
+        )
+
+    def _used(self, expressions: Sequence[str]) -> list[str]:
+        """Return the columns to which these expressions refer as `t."name"`."""
         text = " ".join(expressions)
-        names = [
-            name for name in self.reading.schema(self.name).names if f"t.{quoted(name)}" in text
-        ]
-        return Scan(self.name, names, conditions)
+        names = self.reading.schema(self.name).names
+        return [name for name in names if f"t.{quoted(name)}" in text]
 
     def run(self, query: str) -> pa.Table:
         """Return the whole result of a query."""
@@ -194,6 +209,13 @@ class Scanner:
                 parts[-1] = parts[-1][0], slot["z"]
             free -= slot["rows"]
         return parts
+
+
+def _tag_names(view: View) -> list[TagNames]:
+    """Return disjoint names that include the view's tags, and the deaths that end their values."""
+    deaths = {death for topic in view.topic for death in related_topics(topic)[1]}
+    names = [TagNames({*view.topic} - deaths, view.tag), TagNames(deaths)]
+    return [each for each in names if each.topics]
 
 
 def _sorted(batches: Sequence[pa.RecordBatch]) -> pa.Table:

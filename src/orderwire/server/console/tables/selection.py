@@ -1,6 +1,5 @@
 """The readings that a view selects, as SQL: tags of a tag table, or columns of some devices."""
 
-import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -10,15 +9,14 @@ from msgspec.structs import replace
 from orderwire.base import LocalProtocolError
 from orderwire.pipeline.decoding.formats.tags.columns import READING
 from orderwire.pipeline.storage.reader.spelling import literal
+from orderwire.pipeline.views.series import is_superseded, is_usable, related_topics
 from orderwire.server.console.tables.scans import Scanner
 from orderwire.server.console.tables.schema import chosen
 from orderwire.server.console.tables.view import TEXT_CHARACTERS_MAX, View
 
-_IS_GOOD = "coalesce(t.\"quality\", 'replayed') = 'replayed'"
-"""A replayed value has a time only if its payload has one, and was valid at that time."""
+_QUALITY = 't."quality"'
 _NAN = "CAST('NaN' AS DOUBLE)"
 _IS_STATE = "(t.\"number\" IS NULL OR lower(trim(t.\"text\")) IN ('true', 'false')) IS TRUE"
-_SPARKPLUG = re.compile(r"((?:.*/)?spBv1\.0/[^/]+)/([ND])(?:BIRTH|DATA)/([^/]+)(/[^/]+)?")
 
 
 class ViewSource(NamedTuple):
@@ -56,20 +54,6 @@ def selection_of(table: Scanner, view: View) -> ViewSelection:
     return _tags(table, view) if view.tag else _columns(table, view)
 
 
-def related_topics(topic: str) -> tuple[list[str], list[str]]:
-    """Return the topics with the readings of this topic's tags, and those that end their values.
-
-    Sparkplug sends a metric's first value in a birth, and then only its changes, until a death.
-    """
-    if (found := _SPARKPLUG.fullmatch(topic)) is None:
-        return [topic], []
-    group, level, node, device = found.groups("")
-    birth, data, death = (
-        f"{group}/{level}{it}/{node}{device}" for it in ("BIRTH", "DATA", "DEATH")
-    )
-    return [birth, data], [death, f"{group}/NDEATH/{node}"]
-
-
 def require_tags(table: Scanner) -> None:
     """Raise LocalProtocolError unless this is a tag table."""
     if not table.has_tags:
@@ -85,9 +69,10 @@ def _tags(table: Scanner, view: View) -> ViewSelection:
     for topic, tag in zip(view.topic, view.tag, strict=True):
         topics, deaths = related_topics(topic)
         condition = f'{_has_topic(topics)} AND t."tag" = {literal(tag)} OR {_has_topic(deaths)}'
+        condition = f"({condition}) AND NOT {is_superseded(_QUALITY)}"
         sources.append(ViewSource(f"({condition})", replace(view, topic=(topic,), tag=(tag,))))
         all_deaths += deaths
-    is_valid = f"{_IS_GOOD} AND NOT {_has_topic(all_deaths)}"
+    is_valid = f"{is_usable(_QUALITY)} AND NOT {_has_topic(all_deaths)}"
     number = f'CASE WHEN {is_valid} AND NOT {_IS_STATE} THEN t."number" ELSE {_NAN} END'
     text = f'left(t."text", {TEXT_CHARACTERS_MAX})'
     state = f"CASE WHEN {is_valid} AND {_IS_STATE} THEN {text} END"
