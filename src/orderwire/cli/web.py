@@ -63,7 +63,7 @@ JOIN_S = 5.0
     "audits",
     multiple=True,
     metavar="SOURCE",
-    help="Trace or replication history to offer, as for `orderwire audit`. Repeatable.",
+    help="Trace, replication history or log to offer, as for `orderwire audit`. Repeatable.",
 )
 @click.option(
     "--lake",

@@ -705,7 +705,7 @@ class ChannelDomain(TopicDomain):
         """Trace each message of a burst, and count those that are not delivered."""
         if isinstance(payload, Gathered) and not bytes(payload):
             payload = cast(bytes, payload.body)
-        cursor = None
+        topics = {}
         if payload is None or isinstance(payload, Gathered):
             size = len(payload.body) if payload else cast(Discarded, whole).payload_bytes
             parts = [(whole, size, 1)]
@@ -713,7 +713,7 @@ class ChannelDomain(TopicDomain):
             messages = bursts.messages_of(payload, whole.stamp)
             parts = bursts.split(whole, messages, self._lifetime_ns)
             if isinstance(whole, Sent):
-                cursor = bursts.BurstCursor(payload, whole.stamp)
+                topics = self._topics_of(payload, whole.stamp)
         tracer = self._tracer
         missed = 0
         late = self._counters.late
@@ -732,7 +732,7 @@ class ChannelDomain(TopicDomain):
                 tracer.deliver(now, part.source, number, stamp, part.arrived, control, size)
             elif tracer is not None and isinstance(part, Sent):
                 own_ns = self._writing_lifetime_ns
-                topic = "" if cursor is None else self._topic_at(cursor, number - whole.number)
+                topic = topics.get(number - whole.number, "")
                 tracer.send(now, number, stamp, part.destinations, control, size, own_ns, topic)
         if missed and not isinstance(whole, Sent):
             former = self._senders.former(whole.source, whole.arrived)
@@ -740,11 +740,16 @@ class ChannelDomain(TopicDomain):
                 self._excused["late"] += self._counters.late - late
                 self._excused["refused"] += self._counters.refused - refused
 
-    def _topic_at(self, cursor: bursts.BurstCursor, index: int) -> str:
-        """Advance to a message of this participant's own burst, and return its topic."""
-        while cursor.index < index and cursor.advance():
-            pass
-        return self.matching.topic_of(cursor.topic)
+    def _topics_of(self, payload: bytes, stamp: int) -> dict[int, str]:
+        """Return the topic of each message of this participant's own burst, by its index."""
+        cursor = bursts.BurstCursor(payload, stamp)
+        topics, prefix, topic = {}, b"", ""
+        while cursor.advance():
+            if cursor.topic != prefix:
+                prefix = cursor.topic
+                topic = self.matching.topic_of(prefix)
+            topics[cursor.index] = topic
+        return topics
 
     def _discarded(self, discarded: Discarded, now: int) -> None:
         counters = self._counters

@@ -337,7 +337,10 @@ class EventColumns:
     def _detail_column(self, count: int) -> pa.Array:
         if not self._details:
             return self._no_texts.slice(0, count)
-        return _texts([self._details.get(row, "").encode() for row in range(count)], pa.string())
+        codes = {text: code for code, text in enumerate(["", *set(self._details.values())])}
+        coded = np.zeros(count, np.int32)
+        coded[list(self._details)] = list(map(codes.__getitem__, self._details.values()))
+        return _texts([text.encode() for text in codes], pa.string()).take(_numbers(coded))
 
     def _vector_column(self, count: int) -> pa.Array:
         if not self._vector_clocks:

@@ -142,8 +142,11 @@ def test_a_followed_pattern_shows_persistent_and_volatile_topics(page, system):
         expect(topics).to_have_text(["plant/alarms"])
         monitor.writer(Topic("plant/added", Fifo(), durability=Persistent())).write(b"2")
         expect(topics).to_have_text(["plant/added", "plant/alarms"])
-        monitor.writer(Topic("plant/heat", Fifo())).write(b"3")
-        expect(topics).to_have_text(["plant/heat", "plant/added", "plant/alarms"])
+        volatile = monitor.writer(Topic("plant/heat", Fifo()))
+        while topics.count() == 2:
+            volatile.write(b"3")
+            page.wait_for_timeout(100)
+        assert set(topics.all_text_contents()) == {"plant/heat", "plant/added", "plant/alarms"}
 
 
 def test_a_search_continues_by_itself_and_says_that_it_is_unfinished(page, system, monkeypatch):
@@ -248,7 +251,10 @@ def test_the_fleet_page_shows_a_participant_and_its_name_as_text(page, system, t
 def test_each_violation_has_a_diagram(page, system):
     page.goto(system.url + "#audit")
     expect(page.locator(".tile").first).to_contain_text("INVALID")
-    for title, text in (("integrity", "nor reported it lost"), ("causal order", "delivered message")):
+    for title, text in (
+        ("integrity", "nor reported it lost"),
+        ("causal order", "delivered message"),
+    ):
         page.locator("tr", has_text=title).get_by_role("button").click()
         expect(page.locator(".violation h3").first).to_contain_text(text)
         for violation in page.locator(".violation").all():

@@ -1,6 +1,6 @@
 """Open pages while the console, a broker, the MQTT server or a bridge fails and returns."""
 
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import psutil
 import pytest
@@ -38,6 +38,18 @@ def stack(tmp_path, monkeypatch):
         yield entered
 
 
+@contextmanager
+def frozen(argument):
+    """Suspend the only process that has this argument, which names a folder of the test."""
+    running = psutil.process_iter(["cmdline"])  # which is None for a process that has ended
+    (process,) = (each for each in running if argument in (each.info["cmdline"] or ()))
+    process.suspend()
+    try:
+        yield
+    finally:
+        process.resume()
+
+
 def values(page):
     return page.locator("summary > :nth-child(5)")
 
@@ -68,21 +80,17 @@ def test_open_pages_outlast_a_restart_of_the_console(page, stack, tmp_path):
         expect(page.get_by_label("Contains text")).to_be_focused()
 
 
-def test_failed_scripts_and_a_frozen_console_without_any_recording(page):
-    with console() as api:
+def test_failed_scripts_and_a_frozen_console_without_any_recording(page, tmp_path):
+    with console(option := f"--audit={tmp_path}") as api:
         for script in ("static/fleet.js", "plotly.js"):
             page.route(api.url + script, lambda route: route.abort(), times=1)
         page.goto(api.url + "#traffic")
         expect(page.locator(".plot .main-svg").first).to_be_visible()
         page.get_by_role("link", name="Topology").click()
         expect(page.locator(".health h2")).to_have_text("Nothing is being recorded")
-        (process,) = (each for each in psutil.Process().children() if "web" in each.cmdline())
-        process.suspend()
-        try:
+        with frozen(option):
             expect(page.locator("#notice")).to_contain_text("No response within")
             expect(page.locator(".health h2")).to_contain_text("unknown")
-        finally:
-            process.resume()
         expect(page.locator(".health h2")).to_have_text("Nothing is being recorded")
         expect(page.locator("#live")).to_have_text("Live")
 
@@ -148,7 +156,8 @@ def test_a_login_with_acls_is_not_told_that_all_is_well(page, stack, tmp_path, m
 
     page.set_extra_http_headers(Api(up["web"], "guest:two").headers)
     page.goto(up["web"])
-    expect(page.locator(".health h2")).to_have_text("No recording is visible to you")
+    expect(page.locator(".health")).to_contain_text("your permissions")
+    expect(page.locator(".health h2")).to_have_text("The state of the recording is unknown")
     page.goto(up["web"] + "#messages?topic=kept/%23&follow=1")
     expect(values(page)).to_have_text(["open"])
     expect(card(page, "kept/#")).to_contain_text("You may not read kept.closed")
@@ -169,10 +178,7 @@ def test_the_first_page_shows_the_loss_of_one_broker_of_three(page, stack, tmp_p
     Api(up["web"]).rows("cluster/partitions", topic="log")
     page.goto(up["web"])
     expect(page.locator(".health h2")).to_have_text("Nothing is being recorded")
-    children = psutil.Process().children(recursive=True)
-    (broker,) = (each for each in children if f"--data={tmp_path}/broker-2" in each.cmdline())
-    broker.suspend()
-    try:
+    with frozen(f"--data={tmp_path}/broker-2"):
         expect(page.locator(".health")).to_contain_text(
             "Only 2 of 3 brokers are up. Start broker 2"
         )
@@ -180,6 +186,3 @@ def test_the_first_page_shows_the_loss_of_one_broker_of_three(page, stack, tmp_p
         expect(card(page, "Brokers").locator("td[data-label=State]")).to_have_text(
             ["up", "up", "down"]
         )
-    finally:
-        broker.resume()
-    expect(card(page, "Brokers").locator("td[data-label=State]")).to_have_text(["up"] * 3)

@@ -48,6 +48,7 @@ EVENTS_MAX = 2_000_000
 """Events in one audit, all of which the console holds in memory."""
 LOG_MIB_MAX = 64
 """The size of another system's log."""
+_OPTIONS = "For other columns, events or orders, use the options of the command `orderwire audit`."
 
 
 def _check_row(run: str, check: CheckReport | HistoryCheck) -> Row:
@@ -122,7 +123,7 @@ class ExternalAudit:
             "verdict": report.verdict,
             "scope": {"Processes": len(report.processes), "Events": report.counts["rows"]},
             "checks": [_check_row("log", check) for check in report.checks],
-            "notes": [*skipped, *report.notes],
+            "notes": [*skipped, *report.notes, _OPTIONS],
         }
 
     def violations(self, run: str, check: str, start: int, count: int) -> tuple[list[Row], int]:
@@ -228,7 +229,7 @@ def run_audit(source: Named) -> Audit:
         try:
             return ExternalAudit(logs)
         except TraceError as error:
-            raise TraceError(f"{error}. Only `orderwire audit` has options for logs.") from None
+            raise TraceError(f"{error}. {_OPTIONS}") from None
     if any(total > EVENTS_MAX for total in accumulate(_event_counts(source))):
         raise _too_large(f"{EVENTS_MAX:,} events")
     try:

@@ -24,13 +24,11 @@ NAMES_MAX = 3
 
 _WORST_FIRST = ("bad", "warn", "unknown")
 _RESTART_INGEST = "Read its log, and restart it or `orderwire up` before its records expire."
+_RETIRE = "If it is no longer in use, run `orderwire fleet retire NAME`."
 _SOURCE_STATES = {
-    "offline": ("has stopped reporting", "Check its machine, its network and its bridge."),
+    "offline": ("has stopped reporting", f"Check its machine, network and program. {_RETIRE}"),
     "partly offline": ("has a bridge that has stopped reporting", "Check that bridge."),
-    "stopped": (
-        "is stopped",
-        "Start its bridge. If it is no longer in use, run `orderwire fleet retire NAME`.",
-    ),
+    "stopped": ("is stopped", f"Start its bridge. {_RETIRE}"),
     "stalled": ("cannot store its messages", "Check its disk and its connection to the brokers."),
     "no server": ("has lost its MQTT server", "Check that server and the network to it."),
     "disconnected": ("is not receiving", "The Fleet page lists the reason under Losses."),
@@ -80,12 +78,14 @@ def health(cluster: Reading, fleet: Reading, lakes: PollResult | None, *, has_ac
     if lakes is not None:
         findings += _of_lakes(lakes, {row["source"] for row in sources if row["problem"]})
     findings.sort(key=lambda each: _WORST_FIRST.index(each.level))
-    state = "good" if sources or ingests else "hidden" if has_acls else "none"
+    online = sum(row["state"] == "online" for row in sources)
+    running = sum(row["state"] == "running" for row in ingests)
+    state = "good" if online or running else "hidden" if has_acls else "none"
     return {
         "state": findings[0].level if findings else state,
         "findings": findings,
-        "online": sum(row["state"] == "online" for row in sources),
-        "ingests": sum(row["state"] == "running" for row in ingests),
+        "online": online,
+        "ingests": running,
         "record_age_s": min(
             (row["record_age_s"] for row in sources if row["record_age_s"] is not None),
             default=None,

@@ -80,7 +80,7 @@ export const duration = formatter((seconds) => {
   return `${digits(seconds / size)} ${unit}`;
 });
 export const ago = formatter((seconds) => (seconds < 1 ? "just now" : `${duration(Math.round(seconds))} ago`));
-export const moment = formatter((ms) => new Date(ms).toLocaleString("sv", { timeZoneName: "short" }));
+export const moment = formatter((ms) => new Date(ms).toLocaleString("sv", { dateStyle: "short", timeStyle: "long" }));
 export const bytes = formatter((value) => {
   const power = Math.min(3, Math.floor(Math.log2(value || 1) / 10));
   return `${digits(value / 1024 ** Math.max(0, power))} ${["B", "KiB", "MiB", "GiB"][Math.max(0, power)]}`;

@@ -105,6 +105,7 @@ async function refresh(part) {
   } catch (thrown) {
     if (isRefusal(thrown) || (part.optional && thrown.status)) content = failure(thrown);
     else error = thrown;
+    if (thrown instanceof TypeError) reportError(thrown); // a fault of the page itself
   }
   if (signal.aborted) return;
   loading.delete(part);
