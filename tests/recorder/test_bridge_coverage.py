@@ -122,20 +122,21 @@ def test_version_1_of_the_last_run_shows_a_boot_and_a_new_name(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("ids", "has_loss", "assumption"),
+    ("ids", "has_loss", "ids_show_drops"),
     [
-        ([65_534, 65_535, 1], False, "packet_ids"),
-        ([5, 6, 1, 9], False, "reused_packet_ids"),
-        ([1, 2, 9], True, "packet_ids"),
-        ([9_000, 8_000], True, "packet_ids"),
+        ([65_534, 65_535, 1], False, True),
+        ([5, 6, 1, 9], False, False),
+        ([1, 2, 9], True, True),
+        ([9_000, 8_000], True, True),
     ],
 )
-@pytest.mark.parametrize("retain", [False, True])
-def test_a_jump_of_packet_ids_is_an_overflow(ids, retain, has_loss, assumption):
+def test_a_jump_of_packet_ids_is_an_overflow(ids, has_loss, ids_show_drops):
     status = Status()
-    ServerQueue(status.report, 100).add([MqttMessage(mid, 1, retain, False) for mid in ids])
+    queue = ServerQueue(status.report, 100)
+    for packet_id in ids:
+        queue.add(packet_id)
     assert status.listed() == [("server_queue",)] * has_loss
-    assert status.assumptions == (assumption,)
+    assert queue.ids_show_drops == ids_show_drops
 
 
 @pytest.mark.parametrize("has_reconnected", [False, True])
@@ -151,12 +152,12 @@ def test_a_run_has_its_adapters_assumptions_from_the_start():
     report, run = Report(), Status()
     ServerQueue(report, 100)
     report.recording.begin(run, "")
-    assert run.assumptions == ("packet_ids",)
+    assert run.assumptions == ("queue_size",)
 
 
 @pytest.mark.parametrize(
     ("repeated", "new", "has_loss"),
-    [([], 8, False), ([6, 7, 8], 9, False), ([], 1, False), ([7], 9, True), ([], 5, True)],
+    [([], 8, False), ([6, 7], 8, False), ([], 1, False), ([7], 9, True), ([], 5, True)],
 )
 def test_packet_ids_must_continue_after_a_trusted_stop(tmp_path, repeated, new, has_loss):
     Status(tmp_path).report.recording.hand_over()
@@ -164,7 +165,9 @@ def test_packet_ids_must_continue_after_a_trusted_stop(tmp_path, repeated, new, 
     status = Status(tmp_path)
     queue = ServerQueue(status.report, 100, is_trusted=True)
     queue.load(tmp_path)
-    queue.add([MqttMessage(mid, 1, False, mid != new) for mid in (*repeated, new)])
+    for packet_id in repeated:
+        queue.skip(packet_id)
+    queue.add(new)
     assert status.listed() == [("server_queue",)] * has_loss
 
 

@@ -54,6 +54,7 @@ from orderwire.records.names import split_key
 from orderwire.records.records import PREFIX_HEADER
 from orderwire.records.samples import Envelope
 from orderwire.records.schemas import Schema
+from orderwire.spool.earlier_streams import Place, are_stored
 from orderwire.spool.failures import Failure
 from orderwire.spool.ring.recorder import KeptTopic
 
@@ -71,6 +72,8 @@ DRAIN_SLICE_S = 0.1
 """After writing the backlog for this long, the event loop runs its other tasks."""
 DEFINITIONS_S = 2.0
 """How long a stopping bridge waits for the log to take its late definitions."""
+EARLIER_WRITES_MS = 60_000
+"""How far before their given time the log is searched for an earlier run's last messages."""
 _HOLD_PAUSE_S = 0.02
 _SHORTCUT_HEADER_BYTES_MAX = 1_024
 
@@ -198,6 +201,8 @@ class Inbound:
         self.ordered_topics_max = 256
         """Persistent topics that record their causes, whose number grows with that of topics."""
         self.complete = False
+        self._last_writer: Any = None
+        """The persistent writer that has taken the latest message, if one has."""
         self._ordered: set[str] = set()
         """The topics that count towards `ordered_topics_max`."""
         self._order = order
@@ -349,6 +354,7 @@ class Inbound:
         With `defer`, it is always queued. A message that Orderwire or the log refuses is counted as
         dropped. Raises `MembershipLostError`.
         """
+        self._last_writer = None
         if self._prefix:
             headers = (headers or {}) | self._prefix_header
         if self._closing:
@@ -444,7 +450,27 @@ class Inbound:
         self._events["in", "forwarded"] += 1
         appends.unflushed.append((data, key, headers))
         self._unflushed[appends] = None
+        self._last_writer = appends.writer
         return True
+
+    def last_place(self) -> Place | None:
+        """Return the place in the log of the message that was just written, if it has one yet."""
+        if self._last_writer is None:
+            return None
+        stream = self._last_writer._stream
+        return stream.kafka_topic, stream.id, stream.written
+
+    async def are_stored(self, places: list[Place], written_ms: int) -> dict[Place, bool]:
+        """Look up an earlier run's last messages. Those whose fate is unknown are left out."""
+        endpoints = self.participant._persistent
+        spooled = endpoints.spool.inherited_ends() if endpoints.spool else {}
+        return await are_stored(places, spooled, endpoints.brokers, written_ms - EARLIER_WRITES_MS)
+
+    def mark_backlog(self, headers: dict[str, bytes]) -> None:
+        """Add headers to the messages that are waiting to be written."""
+        for _ in range(len(self.backlog)):
+            channel, data, key, own, keep = self.backlog.popleft()
+            self.backlog.append((channel, data, key, (own or {}) | headers, keep))
 
     def _write(
         self,
@@ -498,6 +524,7 @@ class Inbound:
             if (appends := channel.appends) is not None:
                 appends.unflushed.append((data, key, headers))
                 self._unflushed[appends] = None
+                self._last_writer = appends.writer
         return True
 
     def _lose(self, channel: InboundChannel, key: bytes | None, reason: str, text: str) -> None:

@@ -250,6 +250,12 @@ class SpoolAppender(Appender):
             if each.is_inherited and (source := each.source).durability.record_causes
         ]
 
+    def inherited_ends(self) -> dict[int, int]:
+        """Return, by stream id, the last sample that an earlier process has left on the disk."""
+        return {
+            stream.id: stream.written for stream, it in self._backlogs.items() if it.is_inherited
+        }
+
     def waiting_patterns(self) -> set[str]:
         """Return the patterns whose writers have samples to upload."""
         shared = (parse_shared(each.source.topic) for each in self._pending)

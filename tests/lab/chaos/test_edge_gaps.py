@@ -119,7 +119,7 @@ MUTANTS = {
         {"unknown"},
     ),
     "trust without the setting": ({"new": RIGHT["kill"]._replace(state=TRUSTED)}, {"trust"}),
-    "a new state": ({"new": RIGHT["hole"]._replace(state="late")}, {"format"}),
+    "a new state": ({"new": RIGHT["hole"]._replace(state="early")}, {"format"}),
 }
 
 
@@ -303,6 +303,24 @@ def test_the_matching_equals_an_exhaustive_search():
             for chosen in product(*filter(None, items))
         )
         assert sum(map(BinMatching(capacities).add, items)) == best
+
+
+def test_an_mqtt_repeat_needs_a_duplicate_gap_and_an_uncertain_one_needs_a_cause():
+    kill = RIGHT["kill"]
+    marked = ReportedGap("p", "p/**", 62, 63, "duplicate", None, "maybe_repeated")
+    plant = site(set(), *killed(), name="plant")
+    assert not broken(plant, [kill, marked])
+    assert broken(plant, [kill, marked._replace(start=80, end=81)]) == {"duplicate"}
+    plant.copies["r odom 62"] *= 2
+    assert broken(plant, [kill]) == {"duplicate"}
+    assert not broken(plant, [kill, marked])
+
+
+def test_a_late_mqtt_row_must_lie_in_a_gap():
+    plant = site(set(), name="plant")
+    plant.copies["r odom 5"] = [plant.copies["r odom 5"][0]._replace(stamp_ns=20 * NS)]
+    assert broken(plant, []) == {"late"}
+    assert not broken(plant, [ReportedGap("p", "p/**", 4, 20, "late", None, "queued")])
 
 
 def test_a_repeated_message_must_lie_in_a_gap():

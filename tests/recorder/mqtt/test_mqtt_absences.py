@@ -1,29 +1,20 @@
 """What the account makes of the times in which Mosquitto has to keep a bridge's messages."""
 
-import re
 import signal
 import threading
 import time
 from functools import partial
-from pathlib import Path
 
 import pytest
-from bridge_harness.processes import Bridge, Mosquitto
-from broker_harness.persistent_topics import consume
-from broker_harness.status import source_when, states
-from paho.mqtt.publish import multiple
+from bridge_harness.mqtt_plant import TRUST, Plant
 from view_cluster import until
 
-from orderwire.pipeline.account.window import AccountWindow
 from orderwire.server.broker import BrokerProcess
 from orderwire_lab.chaos.processes import suspended
 
 pytestmark = pytest.mark.needs("mosquitto")
 
-
-GUIDE = (Path(__file__).parents[3] / "docs/guides/plant.md").read_text()
-GUIDE_SETTINGS = re.search(r'(?s)mosquitto/conf.d/orderwire.conf"\n(.*?)```', GUIDE)[1]
-TRUST = "--mqtt-trust-session"
+OF_EACH_RUN = "drop_counter", "queue_size"
 
 
 @pytest.fixture(scope="module")
@@ -32,58 +23,8 @@ def log(tmp_path_factory):
         yield broker.address
 
 
-class Plant:
-    """Mosquitto with the plant guide's settings and some changes, and the runs of one bridge."""
-
-    def __init__(self, stack, folder, log, *changes, first=""):
-        settings = first, "allow_anonymous true", f"persistence_location {folder}/", GUIDE_SETTINGS
-        self.server = Mosquitto(stack, folder, *settings, *changes)
-        self.saved = folder / "mosquitto.db"
-        self._log = log
-        self._name = f"plant{self.server.port}"
-        self._runs = 0
-        options = f"--url={self.server.url}", f"--brokers={log}", "--durability=persistent"
-        options += f"--prefix={self._name}", f"--kafka-topic={self._name}", "--in=a/#"
-        self._start = partial(Bridge, stack, folder, "mqtt", *options)
-
-    def start(self, *options):
-        self._runs += 1
-        self.bridge = self._start(*options).wait_for("connected to")
-
-    def publish(self, values, qos=1, retain=False, topic="a/n"):
-        messages = [(topic, value, qos, retain) for value in values]
-        multiple([*messages, ("barrier", "", 1)], "127.0.0.1", self.server.port)
-
-    def receive(self, count):
-        until(lambda: self.bridge.count("in") >= count)
-
-    def save_server(self):
-        self.saved.unlink(missing_ok=True)
-        self.server.process.send_signal(signal.SIGUSR1)
-        until(self.saved.exists)
-
-    def restart_server(self, how=signal.SIGTERM):
-        self.server.process.send_signal(how)
-        self.server.process.wait()
-        self.server.start()
-
-    def records(self):
-        return consume(self._log, self._name)
-
-    def numbers(self):
-        return sorted({int(each.value()) for each in self.records()})
-
-    def stop(self):
-        """Stop the bridge; return the reasons of the earlier unknown times, and the report."""
-        self.bridge.stop()
-        stopped = ["stopped"] * self._runs
-        source = source_when(self._log, self._name, lambda source: states(source) == stopped)
-        report = AccountWindow().report([source], [self._name])
-        return {gap.reason for gap in report.gaps if gap.state == "unknown" and gap.end_ns}, report
-
-
 def assumed(report):
-    return sorted(each.reason for each in report.assumptions if each.reason != "packet_ids")
+    return sorted(each.reason for each in report.assumptions if each.reason not in OF_EACH_RUN)
 
 
 @pytest.fixture
@@ -170,7 +111,7 @@ def test_a_trusted_stop_loses_no_qos_0_message_in_flight(plant):
 
     site = plant("upgrade_outgoing_qos false")
     sent, enough = [], threading.Event()
-    site.start(TRUST)
+    site.start(TRUST, "--mqtt-queue=100000")
     publisher = threading.Thread(target=keep_publishing)
     publisher.start()
     try:
@@ -179,11 +120,11 @@ def test_a_trusted_stop_loses_no_qos_0_message_in_flight(plant):
     finally:
         enough.set()
         publisher.join()
-    site.start(TRUST)
+    site.start(TRUST, "--mqtt-queue=100000")
     until(lambda: sent[-1] in site.numbers())
     unknown, report = site.stop()
     assert site.numbers() == sent
-    assert (unknown, set(assumed(report))) == (set(), {"qos_0", "trusted_session"})
+    assert (unknown, set(assumed(report))) == (set(), {"trusted_session"})
 
 
 @pytest.mark.parametrize(
@@ -202,12 +143,8 @@ def test_a_disconnection_needs_trust_a_session_and_qos_1(plant, change, options)
     assert "trusted_session" not in assumed(report)
 
 
-@pytest.mark.parametrize(
-    ("protocol", "gaps", "assumptions"), [("5", {"server_queue"}, []), ("3.1.1", set(), ["mqtt_3"])]
-)
-def test_an_overflow_of_retained_readings_is_a_gap_or_an_assumption(
-    plant, protocol, gaps, assumptions
-):
+@pytest.mark.parametrize("protocol", ["5", "3.1.1"])
+def test_an_overflow_of_retained_readings_is_a_gap(plant, protocol):
     site = plant("max_queued_messages 100")
     site.start(f"--protocol={protocol}")
     with suspended(site.bridge.process.pid):
@@ -216,8 +153,8 @@ def test_an_overflow_of_retained_readings_is_a_gap_or_an_assumption(
     until(lambda: site.publish([-1], retain=True) or -1 in site.numbers())
     unknown, report = site.stop()
     assert len(site.numbers()) < 4_500
-    assert unknown - {"paused", "stalled"} == gaps
-    assert assumed(report) == assumptions
+    assert unknown - {"paused", "stalled"} == {"server_queue"}
+    assert assumed(report) == []
 
 
 @pytest.mark.parametrize("qos", [0, 1])

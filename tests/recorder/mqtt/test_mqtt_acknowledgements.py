@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import pytest
 from broker_harness.persistent_topics import asynchronous, numbers
@@ -15,7 +16,7 @@ from orderwire.messaging import participant as opening
 from orderwire.recorder.adapter import Selection
 from orderwire.recorder.inbound import Inbound
 from orderwire.recorder.mqtt import adapter
-from orderwire.recorder.mqtt.connection import MqttServer, Protocol
+from orderwire.recorder.mqtt.connection import MqttServer, Progress, Protocol
 from orderwire.recorder.mqtt.packets import MqttMessage
 
 
@@ -27,6 +28,7 @@ class ScriptedConnection:
         self.peer, self.own_host = ("127.0.0.1", 1883), "127.0.0.1"
         self.has_identifiers, self.is_throttled = True, False
         self.read_at = time.monotonic()
+        self.messages = self.size = 0
         self.closed = asyncio.get_running_loop().create_future()
         self.subscribed = asyncio.Event()
         self.acknowledgements = asyncio.Queue()
@@ -46,6 +48,12 @@ class ScriptedConnection:
     async def subscribe_one(self, topic_filter, identifier, qos, replay):
         self.subscribed.set()
         return qos
+
+    def progress(self):
+        return Progress(time.monotonic())
+
+    def ping_unless_waiting(self):
+        return False
 
     async def catch_up(self):
         return True
@@ -71,6 +79,7 @@ def bridge(tmp_path, monkeypatch):
     async def run():
         connection = ScriptedConnection(disk, spool)
         monkeypatch.setattr(adapter, "MqttConnection", connection.attach)
+        monkeypatch.setattr(adapter.DropCounter, "open", AsyncMock())
         mqtt = adapter.MqttAdapter(Selection(["a"]), Selection([]), server, [Protocol.V5])
         async with Participant("bridge", brokers=brokers, spool=spool) as participant:
             inbound = Inbound(participant, Fifo(), Persistent(), mqtt.report)

@@ -30,7 +30,8 @@ class Plant:
     """A Mosquitto with its default queue, and the runs of a persistent bridge."""
 
     def __init__(self, stack, folder, log, *settings):
-        self.server = Mosquitto(stack, folder, "allow_anonymous true", *settings, queued=1_000)
+        settings = "allow_anonymous true", "sys_interval 1", *settings
+        self.server = Mosquitto(stack, folder, *settings, queued=1_000)
         self._log, self._topic = log, f"plant{self.server.port}"
         options = "--url", self.server.url, "--durability=persistent", f"--brokers={log.address}"
         self._start = partial(Bridge, stack, folder, "mqtt", *options, "--kafka-topic", self._topic)
@@ -89,7 +90,8 @@ def test_more_retained_values_than_the_queue_holds_are_all_logged_once(plant, pr
     site.publish(*[(*each, 1, True) for each in values])
     running = site.start(*options)
     until(lambda: running.count("in") >= len(values))
-    assert running.stop() == 0
+    # With 3.1.1 the replay overflows the session's queue, which may also cost live messages.
+    assert running.stop() == (protocol != "5")
     site.publish(last := (values[-1][0], "2", 0, True))
     running = site.start(*options)
     until(lambda: running.count("in"))

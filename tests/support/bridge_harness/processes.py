@@ -87,6 +87,8 @@ class Mosquitto:
             "log_type error",
             *(settings or ["allow_anonymous true"]),
         ]
+        if not queued:  # after a burst, a stopping bridge waits for the count of dropped messages
+            lines += ["sys_interval 1"] * ("sys_interval" not in "".join(settings))
         if durable:
             lines += ["persistence true", f"persistence_location {folder}/"]
             lines += ["autosave_on_changes true", "autosave_interval 1"]

@@ -61,8 +61,8 @@ _PROTOCOLS = {
     type=click.IntRange(0),
     default=QUEUE_DEFAULT,
     metavar="N",
-    help="Messages that the server queues for the bridge, in Mosquitto max_queued_messages. It "
-    "determines how far back the gap of an overflow reaches.",
+    help="Messages that the server queues for the bridge, in Mosquitto max_queued_messages. If as "
+    "many have waited, the time is a gap, unless the server's counter shows that it dropped none.",
 )
 @click.option(
     "--mqtt-trust-session",

@@ -106,23 +106,15 @@ class SourceAccount:
             )
 
     def _of_marked(self, run: Run, drop: Drop) -> Iterator[Gap]:
-        start_ns = self._last_read_ns(run) if drop.reason == QUEUED_IN_STOP else drop.start_ns
-        for gap in self._of_drop(run, replace(drop, start_ns=min(start_ns, drop.start_ns))):
+        starts_ns = [drop.start_ns]
+        if drop.reason == QUEUED_IN_STOP:
+            started_ns = run.heartbeat.started_ns
+            starts_ns += [stop.start_ns for stop in self._uncovered if stop.end_ns == started_ns]
+        for gap in self._of_drop(run, replace(drop, start_ns=min(starts_ns))):
             if drop.reason == MAYBE_REPEATED:
                 yield replace(gap, state="duplicate")
             else:
                 yield replace(gap, state="late", reason=QUEUED)
-
-    def _last_read_ns(self, run: Run) -> int:
-        """Return the start of the downtime before a run, through any runs that never connected."""
-        start_ns = run.heartbeat.started_ns
-        for interval in reversed(self._uncovered):
-            if self._source.successors.get(interval.run.id) is run:
-                run = interval.run
-                start_ns = interval.start_ns
-                if run.covered_ns > run.heartbeat.started_ns:
-                    break
-        return start_ns
 
     def _of_interval(self, interval: Uncovered) -> Iterator[Gap]:
         run, start_ns, end_ns, reason, excuse = interval

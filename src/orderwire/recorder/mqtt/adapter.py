@@ -21,14 +21,19 @@ from orderwire.participant import Sample
 from orderwire.recorder.adapter import FROM_LOG, Adapter, Selection, is_transient_local
 from orderwire.recorder.inbound import WRITERS_MAX, Inbound, InboundChannel, Shortcut
 from orderwire.recorder.mqtt.connection import (
+    PING_S,
     MqttConnection,
     MqttRefusedError,
     MqttServer,
     Protocol,
     UnsupportedError,
 )
+from orderwire.recorder.mqtt.drop_counter import DropCounter
 from orderwire.recorder.mqtt.echoes import Echoes
+from orderwire.recorder.mqtt.lag import LATE_S as QUEUED_S
+from orderwire.recorder.mqtt.lag import PING_INTERVAL_S, QueueSpan, ServerLag
 from orderwire.recorder.mqtt.names import is_shortened, unshared
+from orderwire.recorder.mqtt.overflows import STOP_S, Overflows
 from orderwire.recorder.mqtt.pacing import Pacer
 from orderwire.recorder.mqtt.packets import MqttMessage
 from orderwire.recorder.mqtt.properties import (
@@ -44,13 +49,17 @@ from orderwire.recorder.mqtt.publishing import (
     Publication,
     topic_of,
 )
+from orderwire.recorder.mqtt.receipt_file import FILE as RECEIPTS_FILE
+from orderwire.recorder.mqtt.receipt_file import ReceiptFile
+from orderwire.recorder.mqtt.receipts import Receipts, Verdict
 from orderwire.recorder.mqtt.retained import FILE, QUEUE_DEFAULT, Retained
 from orderwire.recorder.mqtt.server_queue import ServerQueue
 from orderwire.recorder.mqtt.sessions import MqttSessions
 from orderwire.recorder.mqtt.sparkplug import NAMESPACE, NodeSequences
 from orderwire.recorder.mqtt.subscription import MqttSubscription
-from orderwire.records.bridged import VIA
+from orderwire.records.bridged import QUEUED_HEADER, REPEAT_HEADER, VIA
 from orderwire.records.durability import TransientLocal
+from orderwire.records.status.records import MAYBE_REPEATED, QUEUED, QUEUED_IN_STOP
 
 _LOG = logging.getLogger(__name__)
 
@@ -67,6 +76,10 @@ RETAINED_S = 3.0
 ROUTES_MAX = 4 * WRITERS_MAX
 SHARED_ROUTES_MAX = 8_192
 """Cached topics. In a shared Kafka topic, memory should not grow with their number."""
+PINGS_PER_QUEUE = 8
+"""How often the server's queue is probed while as many messages arrive as it holds."""
+_QUEUED = {QUEUED_HEADER: b"1"}
+_REPEATED = {REPEAT_HEADER: b"1"}
 _WATCH_S = 1.0
 _TIMER_SLACK_S = 0.001
 _RETAINED = TransientLocal()
@@ -81,6 +94,12 @@ class MqttAdapter(Adapter):
     """The adapter for an MQTT server. It subscribes and publishes at QoS 1."""
 
     _inbound: Inbound
+    _receipts: Receipts
+    _has_receipts: bool
+    """Whether `_receipts` are those of the session that the run has chosen."""
+    _lag: ServerLag
+    _counter: DropCounter
+    _overflows: Overflows
 
     def __init__(
         self,
@@ -147,6 +166,12 @@ class MqttAdapter(Adapter):
         self._queue_size = queue_size
         self._trusts_session = trusts_session
         self._is_finishing = False
+        self._unread_s = math.inf
+        """Since when messages were waiting in the server's queue as the run ended, if any were."""
+        self._is_recording = False
+        """Whether the incoming messages are logged, so that their times and losses matter."""
+        self._marks: dict[str, bytes] = {}
+        """The headers that the present message gets because it is late or may be a repeat."""
         self._queue = ServerQueue(self.report, queue_size)
         self._queue.use(protocols[0])
         self._batch_timer: asyncio.TimerHandle | None = None
@@ -161,18 +186,27 @@ class MqttAdapter(Adapter):
         if self._owed and not self._inbound.complete:
             self._owed.clear()
         self._inbound = inbound
-        self._subscribed = False
+        self._subscribed = self._is_finishing = False
         inbound.ordered_topics_max = ORDERED_TOPICS_MAX
         self._routes.clear()
         self._shortcuts.clear()
         self._retained.forget()
         self._retained.may_be_outdated = not self.report.recording.can_resume
         self._queue = ServerQueue(self.report, self._queue_size, is_trusted=self._trusts_session)
+        self._is_recording = inbound.persistent and bool(self.topics_in)
+        self._receipts = Receipts()
+        self._has_receipts = False
+        self._counter = DropCounter()
+        self._overflows = Overflows(self.report, self._queue, self._counter)
+        messages_per_ping = max(self._queue_size, QUEUE_DEFAULT) // PINGS_PER_QUEUE
+        self._lag = ServerLag(messages_per_ping, self._on_span)
         if (spool := inbound.participant.spool) is not None:
             self._sequences.load(spool.directory)
             self._queue.load(spool.directory)
             self._pacer = Pacer(spool.sync_ms / 1_000)
-        work = self._stay_connected(), self._acknowledge(), self._watch()
+        work = [self._stay_connected(), self._acknowledge(), self._watch()]
+        if self._is_recording:
+            work += [self._watch_lag(), self._overflows.keep_deciding()]
         tasks = [*map(asyncio.ensure_future, work)]
         try:
             # Unlike `gather`, a cancelled `wait` leaves the connection open for `_finish`.
@@ -185,21 +219,63 @@ class MqttAdapter(Adapter):
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+            self._receipts.close()
             self._retained.values.save(self.report.recording.stored_s)
             self._sequences.expire(math.inf)
             if spool is not None:
                 self._sequences.save(spool.directory)
-                self._queue.save(spool.directory)
+            await self._finish_account()
 
     async def _finish(self) -> None:
         """Receive the QoS 0 messages in flight. If that fails, the stop cannot be excused."""
         connection = self._connection
         is_complete = False
+        self._is_finishing = True
+        is_settled = connection is None or not self._is_recording or self._lag.is_settled
         is_needed = self._server.session_s and (self._trusts_session or self._queue.has_qos_0)
         if is_needed and self._stopping and self._is_serving and connection is not None:
-            self._is_finishing = True
             is_complete = await connection.finish()
+        self._unread_s = math.inf if is_settled else self._lag.empty_s
         self.report.recording.is_resumable = is_complete or not self._queue.has_qos_0
+
+    async def _finish_account(self) -> None:
+        """Wait for the server's count of dropped messages, if a recent burst needs it."""
+        with contextlib.closing(self._counter):
+            await self._overflows.decide(STOP_S)
+        self.report.recording.doubted_s = self._unread_s
+
+    async def _watch_lag(self) -> None:
+        while True:
+            await asyncio.sleep(PING_INTERVAL_S)
+            self._lag.tick()
+            # Reading has paused, and the last messages get their time only when they are written.
+            waited_s = time.monotonic() - self._lag.heard_s
+            if self._inbound.backlog and waited_s > QUEUED_S - PING_INTERVAL_S:
+                self._inbound.mark_backlog(_QUEUED)
+                self._report_marks(_QUEUED)
+
+    def _on_span(self, span: QueueSpan) -> None:
+        self._overflows.add(span)
+        if span.has_ended and span.follows_absence:
+            self._receipts.end_repeats()
+        self.report.recording.doubted_s = min(self._lag.empty_s, self._overflows.doubted_s)
+
+    async def _watch_counter(self, connection: MqttConnection) -> None:
+        # On a server with one connection per user, a second one would discard the session.
+        while not self._counter.has_tried.is_set() and not await connection.catch_up():
+            await asyncio.sleep(PING_S)
+        if not self._counter.has_tried.is_set():
+            await self._open_counter(connection)
+        while self._counter.is_open:
+            await self._counter.wait_closed()
+            await asyncio.sleep(RECONNECT_MAX_S)
+            await self._open_counter(connection)
+
+    async def _open_counter(self, connection: MqttConnection) -> None:
+        await self._counter.open(self._server, connection)
+        self._queue.use_counter(is_read=self._counter.is_open)
+        if self._counter.is_open:
+            self._receipts.expect_ascending_ids()
 
     async def _watch(self) -> None:
         """Periodically report missing messages, and save the digests of retained values."""
@@ -257,6 +333,10 @@ class MqttAdapter(Adapter):
             self._retained.may_be_outdated = True
             had_session = self._has_connected and lasts and bool(self.topics_in)
             self._queue.start_session(was_expected=had_session)
+            self._receipts.clear()
+            if self._is_recording:
+                await self._open_counter(connection)
+            self._lag.start_session()
         if not (self._subscribed and connection.session_present):
             self._subscribed = False  # the connection may end after some of the filters
             await self._subscription.establish(connection, self._retained.expect_replay)
@@ -289,6 +369,8 @@ class MqttAdapter(Adapter):
             work += [self._retained.complete(connection, self._server, filters, replay, has_values)]
         else:
             has_values.set()
+        if self._is_recording:
+            work += [self._watch_counter(connection)]
         if not connection.has_identifiers:
             work += [subscription.unlabelled.end_runs(connection)]
         if connection.protocol is not Protocol.V5:
@@ -297,7 +379,10 @@ class MqttAdapter(Adapter):
 
     async def _start_serving(self, connection: MqttConnection, has_values: asyncio.Event) -> None:
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(has_values.wait(), RETAINED_S)
+            async with asyncio.timeout(RETAINED_S):
+                await has_values.wait()
+                if self._is_recording:
+                    await self._counter.has_tried.wait()
         self._is_serving = True
         self.report.set_connected("mqtt", True)
         state = "resumed" if connection.session_present else "new"
@@ -316,6 +401,8 @@ class MqttAdapter(Adapter):
                 spool = self._inbound.participant.spool
                 path = spool.directory / FILE if spool else sessions.path("retained")
                 self._retained.values.load(path)
+            if self._is_recording and not self._has_receipts:
+                await self._load_receipts(sessions)
             try:
                 connection = await self._open(self._server)
             except MqttRefusedError:
@@ -326,11 +413,20 @@ class MqttAdapter(Adapter):
                 continue
             if connection.session_present or not sessions.has_alternative:
                 sessions.choose()
+                self._has_receipts = True
                 return connection
             connection.close()
             sessions.skip()
             # A clean start removes the session that the attempt has created.
             (await self._open(replace(self._server, session_s=0))).close()
+
+    async def _load_receipts(self, sessions: MqttSessions) -> None:
+        spool = self._inbound.participant.spool
+        path = spool.directory / RECEIPTS_FILE if spool else sessions.path("receipts")
+        file = ReceiptFile(path, self._server.client_id)
+        can_resume = self.report.recording.can_resume
+        await self._receipts.load(file, self._inbound.are_stored, was_acknowledged=can_resume)
+        self._queue.resume(self._receipts.last_id if self._receipts.ids_ascend else None)
 
     async def _open(self, server: MqttServer) -> MqttConnection:
         for protocol in self._protocols:
@@ -344,8 +440,12 @@ class MqttAdapter(Adapter):
             )
             self._connection = connection
             self._queue.use(protocol)
+            self._receipts.begin_connection(after_failure=self._has_connected)
+            if self._is_recording:
+                self._lag.connect(connection)
             try:
                 await connection.open()
+                self._lag.tick()
                 break
             except UnsupportedError:
                 connection.close()
@@ -370,6 +470,10 @@ class MqttAdapter(Adapter):
         if self._connection is not None:
             since_s = self._connection.read_at
             self._connection.close()
+        self._lag.disconnect()
+        if not self._is_finishing:
+            self._counter.close()
+        self.report.recording.doubted_s = self._overflows.doubted_s
         self._connection = None
         self._is_serving = False
         self._due = []
@@ -387,32 +491,55 @@ class MqttAdapter(Adapter):
         owed = self._owed
         assert connection is not None
         subscription = self._subscription
+        receipts = self._receipts
         due = []
         size = 0
         leaves_to_session = self._stopping and self._server.session_s
         may_take_shortcuts = connection.protocol is not Protocol.V311 and not self._echoes
+        self._lag.on_read()
+        marks = _QUEUED if self._lag.is_behind else {}
+        has_taken_shortcut = False
+        received = receipts.count
         for message in messages:
-            if message.dup and message.has_content_of(owed.get(message.mid)):
-                self.report.events["in", "duplicate"] += 1
-            elif leaves_to_session and message.qos and not subscription.awaits(message):
-                continue
-            elif message.retain:
-                self._receive_retained(message, connection)
-            elif subscription.is_copy(message, connection):
-                self.report.events["in", "duplicate"] += 1
-            elif not (
-                may_take_shortcuts
-                and not (message.properties or message.problem)
-                and (shortcut := self._shortcuts.get(message.topic))
-                and inbound.write_directly(shortcut, message.payload)
-            ):
-                self._write(message, connection)
+            verdict = None
             if message.qos:
+                is_owed = message.dup and message.has_content_of(owed.get(message.mid))
+                if leaves_to_session and not (is_owed or subscription.awaits(message)):
+                    continue
                 due.append(message)
                 size += len(message.payload)
+                if message.dup or receipts.is_resuming:
+                    verdict = Verdict.REPEAT if is_owed else receipts.judge(message)
+                    if verdict is Verdict.REPEAT:
+                        self.report.events["in", "duplicate"] += 1
+                        self._queue.skip(message.mid)
+                        continue
+                    message.dup = verdict is Verdict.UNCERTAIN  # from here on, it may be stored
             elif not message.retain:
                 self._queue.add_qos_0()
-        self._queue.add(messages)
+            self._marks = marks | _REPEATED if message.dup else marks
+            if message.retain:
+                self._receive_retained(message, connection)
+            elif self._is_copy(message, connection):
+                pass
+            elif (
+                may_take_shortcuts
+                and self._marks is marks
+                and not (message.properties or message.problem)
+                and (shortcut := self._shortcuts.get(message.topic))
+                and inbound.write_directly(shortcut, message.payload, {**marks} if marks else None)
+            ):
+                has_taken_shortcut = True
+            else:
+                self._write(message, connection)
+            if message.qos:
+                receipts.add(message, inbound.last_place(), is_judged=verdict is not None)
+                self._queue.add(message.mid)
+        if marks and has_taken_shortcut:
+            self._report_marks(marks)
+        if receipts.count != received:
+            receipts.save()
+            self._overflows.on_packet_id()
         now_s = time.monotonic()
         if inbound.persistent and not self._publisher.unacknowledged:
             connection.read_pause_s = self._pacer.read_pause_s(len(messages), now_s)
@@ -427,11 +554,19 @@ class MqttAdapter(Adapter):
         else:
             connection.acknowledge(due)
 
+    def _is_copy(self, message: MqttMessage, connection: MqttConnection) -> bool:
+        """Return whether another filter has delivered a message. If it may have, mark it."""
+        if self._subscription.is_copy(message, connection):
+            self.report.events["in", "duplicate"] += 1
+            return True
+        if self._subscription.doubted is message:
+            self._marks = self._marks | _REPEATED
+        return False
+
     def _receive_retained(self, message: MqttMessage, connection: MqttConnection) -> None:
         # Without identifiers, the copies of a replay cannot be counted as those of live messages.
         is_replayed = not message.subscriptions and self._retained.is_replayed(message)
-        if not is_replayed and self._subscription.is_copy(message, connection):
-            self.report.events["in", "duplicate"] += 1
+        if not is_replayed and self._is_copy(message, connection):
             return
         if message.subscriptions:
             is_replayed = self._retained.is_replayed(message)
@@ -441,7 +576,7 @@ class MqttAdapter(Adapter):
         if (
             (is_replayed and not self._retained.seems_complete)
             or connection.protocol is Protocol.V311  # which sets the flag only in a replay
-            or self._queue.has_received(message)
+            or message.dup
         ):
             self._write(message, connection, self._retained.mark_of(message))
             return
@@ -461,7 +596,10 @@ class MqttAdapter(Adapter):
     def _write_extra(self, message: MqttMessage, mark: bytes | None = None) -> None:
         """Write a message that needs no acknowledgement."""
         assert self._connection is not None
+        marks = self._marks
+        self._marks = {}
         self._write(message, self._connection, mark)
+        self._marks = marks
         if self._inbound.backlog:
             self._arrived.set()
 
@@ -480,6 +618,7 @@ class MqttAdapter(Adapter):
             channel, headers = route
             if mark is not None:
                 headers = headers | {REPLAY: mark}
+                self._marks = _REPEATED if message.dup else {}  # its age is unknown anyway
             self._forward(message, connection, channel, headers)
             # Plain MQTT 3.1.1 clears the retain flag of live messages.
             if message.retain or connection.protocol is Protocol.V311:
@@ -540,7 +679,20 @@ class MqttAdapter(Adapter):
             keep = False
         if message.retain or (keep and isinstance(channel.topic.durability, TransientLocal)):
             headers = headers | {RETAIN: b"%d" % message.retain}
+        if self._marks:
+            headers = headers | self._marks
+            self._report_marks(self._marks)
         inbound.write(channel, payload, key, headers, keep)
+
+    def _report_marks(self, marks: dict[str, bytes]) -> None:
+        """Put the times of messages with these headers into the status records."""
+        recording = self.report.recording
+        if QUEUED_HEADER in marks:
+            reason = QUEUED_IN_STOP if self._lag.follows_stop else QUEUED
+            recording.add("", reason, None, self._lag.empty_s)
+        if REPEAT_HEADER in marks:
+            recording.add("", MAYBE_REPEATED, None, None)
+            self.report.events["in", MAYBE_REPEATED] += 1
 
     async def _acknowledge(self) -> None:
         while True:
@@ -550,17 +702,20 @@ class MqttAdapter(Adapter):
             connection = self._connection
             due = self._due
             self._due = []
+            received = self._receipts.count
             with self.report.waiting(*_STALL):
                 await self._inbound.drain()
                 if self._connection is not None:
                     self._connection.resume()
                 if due:
                     await self._inbound.flush()
+                    self._receipts.save(stored_count=received)
                     self._retained.values.save(self.report.recording.stored_s)
             if connection is not None and not connection.closed.done():
                 for message in due:
                     self._owed.pop(message.mid, None)
                 connection.acknowledge(due)
+                self._lag.on_acknowledged()
             self._settled.set()
 
     def _check_batch(self) -> None:
@@ -588,8 +743,12 @@ class MqttAdapter(Adapter):
             self._settled.clear()
             self._arrived.set()
             await self._settled.wait()
-        if self._connection is not None:
-            await self._connection.sent()
+        if (connection := self._connection) is not None:
+            await connection.sent()
+            # The next run could not tell its first messages from these, if they get the same ids.
+            is_needed = self._is_recording and not self._receipts.ids_ascend
+            if is_needed and await connection.ping() is not None and not self._owed:
+                self._receipts.clear()
 
     # From Orderwire to MQTT.
 

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from enum import Enum
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -45,10 +45,12 @@ _NO_TYPE = 0
 _PUBLISH = 3
 _PUBACK = 4
 _PUBREL = 6
+_PINGREQ = 12
 _PINGRESP = 13
 _DISCONNECT = 14
 _UNSUBSCRIBE_FILTERS_MAX = 8
 """Per packet. Some hosted servers disconnect above this."""
+_UNUSED_FILTER = "orderwire/unused"
 
 
 class Protocol(Enum):
@@ -73,6 +75,17 @@ class MqttServer(msgspec.Struct, frozen=True, kw_only=True):
     """How long the server keeps the session after a disconnection; 0 for a clean session."""
 
 
+class Progress(NamedTuple):
+    """A connection's totals at a value of `time.monotonic()`."""
+
+    time_s: float
+    messages: int = 0
+    packet_ids: int = 0
+    """The messages with a QoS above 0."""
+    size: int = 0
+    acknowledged: int = 0
+
+
 class MqttRefusedError(OSError):
     """The server has rejected the login or a subscription."""
 
@@ -91,6 +104,10 @@ class MqttConnection:
         is_throttled (bool): The server has disconnected because of a rate or a quota.
         closed (asyncio.Future): Its result is why the connection ended, or what a callback raised.
         limits (dict): The properties of the server's CONNACK.
+        messages (int): The number received so far.
+        acknowledged (int): The number acknowledged so far.
+        size (int): The bytes received so far.
+        on_ping_response (Callable): Gets the `Progress` at a ping, and the result of `ping`.
     """
 
     def __init__(
@@ -129,12 +146,14 @@ class MqttConnection:
         """The start of an incomplete packet."""
         self._packet_bytes = 0
         """The whole size of that packet, if it is known."""
-        self._unacknowledged = 0
-        self._held: list[MqttMessage] | None = None
-        """Acknowledgements that wait for the response to a `ping`."""
+        self.messages = self.size = self._packet_ids = self.acknowledged = 0
         self._has_acknowledged = asyncio.Event()
-        self._pinging = asyncio.Lock()
-        self._pings: deque[asyncio.Future[int]] = deque()
+        self._pings: deque[tuple[Progress, asyncio.Future[int]]] = deque()
+        self.on_ping_response: Callable[[Progress, int], None] = lambda _sent, _count: None
+        self._probe = 0, 0.0
+        """The packet id and the time of the last request that tests for lost responses."""
+        self._may_ping = False
+        """Set from the server's CONNACK until the DISCONNECT."""
         self._paused = self._is_watching = self._is_writing = False
         self.read_pause_s = 0.0
         self._next_read: asyncio.TimerHandle | None = None
@@ -161,20 +180,30 @@ class MqttConnection:
             self._loop.call_soon(on_acknowledged, mid, _SUCCESS)
 
         def send_ping() -> Any:
-            self._pings.append(self._loop.create_future())
+            self._pings.append((self.progress(), self._loop.create_future()))
             return paho.Client._send_pingreq(client)
 
         def unsubscribed(_client: Any, _data: Any, mid: int, *_: Any) -> None:
             if mid == self._unsubscribing:
                 self._response.set_result(None)
+            probe_id, probed_s = self._probe
+            while mid == probe_id and self._pings and self._pings[0][0].time_s < probed_s:
+                self._pings.popleft()
+
+        def responded(_client: Any, _data: Any, *response: Any) -> None:
+            self._response.set_result(response)
+
+        def connected(_client: Any, _data: Any, flags: Any, reason: Any, properties: Any) -> None:
+            self._may_ping = not reason.is_failure
+            self._response.set_result((flags, reason, properties))
 
         for name in ("_send_pingreq", "_send_publish", "_packet_queue", "_sock_recv"):
             assert hasattr(client, name), "unsupported version of paho-mqtt"
         client._send_pingreq = send_ping  # also counts those of the keep-alive
         client.on_publish = written
         client.on_unsubscribe = unsubscribed
-        client.on_connect = lambda _client, _data, *response: self._response.set_result(response)
-        client.on_subscribe = client.on_connect
+        client.on_connect = connected
+        client.on_subscribe = responded
 
     async def open(self) -> None:
         """Connect and log in. Raises OSError."""
@@ -326,33 +355,48 @@ class MqttConnection:
 
     def acknowledge(self, messages: list[MqttMessage]) -> None:
         """Let the server discard these messages, with one write."""
-        if self._held is not None:
-            self._held += messages
-        elif messages:
-            self._unacknowledged -= len(messages)
+        if messages:
+            self.acknowledged += len(messages)
             self.client._packet_queue(
                 _PUBACK << 4, acknowledgements(messages), _NO_PACKET_ID, _QOS_1
             )
             self._has_acknowledged.set()
 
+    @property
+    def unacknowledged(self) -> int:
+        """The received messages that are still to be acknowledged."""
+        return self._packet_ids - self.acknowledged
+
+    def progress(self) -> Progress:
+        """Return the present totals."""
+        now_s = time.monotonic()
+        return Progress(now_s, self.messages, self._packet_ids, self.size, self.acknowledged)
+
+    def _send_ping(self) -> asyncio.Future[int]:
+        """Send a ping that does not start paho's timeout for the keep-alive."""
+        response = self._loop.create_future()
+        self._pings.append((self.progress(), response))
+        self.client._packet_queue(_NO_TYPE, bytes([_PINGREQ << 4, 0]), _NO_PACKET_ID, _QOS_0)
+        return response
+
+    def ping_unless_waiting(self) -> bool:
+        """Send a ping for `on_ping_response`. Return False if an earlier one has no response."""
+        if self._pings or not self._may_ping or self.closed.done():
+            return False
+        self._send_ping()
+        return True
+
     async def ping(self) -> int | None:
         """Send a ping, and thereby wait for the server's responses to all earlier packets.
 
-        Return the number of messages that are unacknowledged then, or `None` after a timeout.
+        Return the number of messages that the server has in flight then, or `None` after a timeout.
         """
-        async with self._pinging:
-            if self.closed.done():
-                return None
-            self._held = []
-            try:
-                self.client._send_pingreq()
-                response = self._pings[-1]
-                waits: list[asyncio.Future[Any]] = [response, self.closed]
-                await asyncio.wait(waits, timeout=PING_S, return_when=asyncio.FIRST_COMPLETED)
-                self._has_acknowledged.clear()
-                return response.result() if response.done() else None
-            finally:
-                self._release()
+        if self.closed.done():
+            return None
+        response = self._send_ping() if self._may_ping else self._loop.create_future()
+        waits: list[asyncio.Future[Any]] = [response, self.closed]
+        await asyncio.wait(waits, timeout=PING_S, return_when=asyncio.FIRST_COMPLETED)
+        return response.result() if response.done() else None
 
     async def catch_up(self) -> bool:
         """Wait until the messages in the server's queue have arrived; return False if that stalls.
@@ -362,20 +406,20 @@ class MqttConnection:
         """
         before = 1
         deadline = self._loop.time() + CATCH_UP_S
-        while (count := await self.ping()) is not None and self._loop.time() < deadline:
+        while self._loop.time() < deadline:
+            acknowledged = self.acknowledged
+            if (count := await self.ping()) is None:
+                break
             if count < before:
                 return True
             before = count
-            try:
-                await asyncio.wait_for(self._has_acknowledged.wait(), PING_S)
-            except TimeoutError:
-                break
+            if acknowledged == self.acknowledged:
+                self._has_acknowledged.clear()
+                try:
+                    await asyncio.wait_for(self._has_acknowledged.wait(), PING_S)
+                except TimeoutError:
+                    break
         return False
-
-    def _release(self) -> None:
-        held = self._held
-        self._held = None
-        self.acknowledge(held or [])
 
     def pause(self) -> None:
         """Read nothing until `resume`, so that the server holds the messages."""
@@ -391,7 +435,7 @@ class MqttConnection:
 
     async def sent(self) -> None:
         """Wait until the socket has taken all queued packets."""
-        while self._descriptor >= 0 and (self._held or self.client.want_write()):
+        while self._descriptor >= 0 and self.client.want_write():
             await asyncio.sleep(0.005)
 
     async def finish(self) -> bool:
@@ -401,6 +445,7 @@ class MqttConnection:
         """
         if await self.ping() is None or self.closed.done():
             return False
+        self._may_ping = False  # a server that closes with unread data resets the connection
         packet = bytes([_DISCONNECT << 4, 0])
         # paho would close the socket at once if it were given the packet's type.
         self.client._packet_queue(_NO_TYPE, packet, _NO_PACKET_ID, _QOS_0)
@@ -411,7 +456,6 @@ class MqttConnection:
         """Send as much as the socket takes at once, including a DISCONNECT, and close it."""
         if self._descriptor >= 0:
             stream = self.client.socket()
-            self._release()
             self.client.disconnect()
             # Closing with unread data resets the connection, which may discard acknowledgements.
             with contextlib.suppress(OSError):
@@ -441,6 +485,7 @@ class MqttConnection:
         try:
             if data := _receive(stream):
                 self._reads += 1
+                self.size += len(data)
                 self.read_at = time.monotonic()
                 self._split(data)
         except Exception as error:
@@ -497,7 +542,8 @@ class MqttConnection:
 
     def _deliver(self, messages: list[MqttMessage]) -> None:
         if messages:
-            self._unacknowledged += len([each for each in messages if each.qos])
+            self.messages += len(messages)
+            self._packet_ids += len([each for each in messages if each.qos])
             if self._on_read is not None:
                 self._on_read(messages)
             if self._on_message is not None:
@@ -512,7 +558,9 @@ class MqttConnection:
             self.client.ack(int.from_bytes(body[:2]), 2)
         else:
             if kind == _PINGRESP and self._pings:
-                self._pings.popleft().set_result(self._unacknowledged)
+                sent, response = self._pings.popleft()
+                response.set_result(self._packet_ids - sent.acknowledged)
+                self.on_ping_response(sent, response.result())
             elif kind == _DISCONNECT:
                 self.is_throttled = int.from_bytes(body[:1]) in THROTTLING
             self.client._sock_recv = io.BytesIO(packet).read
@@ -534,7 +582,19 @@ class MqttConnection:
         if self._paused or self._reads != self._reads_at_tick:
             self.client._ping_t = 0  # a PINGRESP would be behind unread messages
         self._reads_at_tick = self._reads
+        self._probe_for_lost_pings()
         self.client.loop_misc()
+
+    def _probe_for_lost_pings(self) -> None:
+        """Follow an overdue ping with a request that has a packet id.
+
+        Mosquitto 2.0.16 and later also drop a ping's response if the queue is full. Responses
+        have no number, so each later one would be taken for that of the previous ping.
+        """
+        now_s = time.monotonic()
+        is_overdue = self._pings and max(self._pings[0][0].time_s, self._probe[1]) + PING_S < now_s
+        if is_overdue and self._may_ping and not self._paused:
+            self._probe = self.unsubscribe_nowait([_UNUSED_FILTER]), now_s
 
     def _disconnected(self, _client: Any, _data: Any, flags: Any, reason: Any, _: Any) -> None:
         known = flags.is_disconnect_packet_from_server or reason == "Keep alive timeout"

@@ -17,7 +17,7 @@ import msgspec
 
 from orderwire.base.caches import remember, trim
 from orderwire.recorder.mqtt.connection import MqttConnection
-from orderwire.recorder.mqtt.packets import MqttMessage
+from orderwire.recorder.mqtt.packets import PACKET_IDS, MqttMessage
 
 INDEX_BITS = 10
 """The low bits of a subscription identifier name the filter, and the others the set of filters."""
@@ -28,7 +28,6 @@ PROOF_RUNS = 8
 WITHHELD_BYTES_MAX = 16 << 20
 COPY_S = 0.05
 """How long a server may take between the copies of a publication."""
-_PACKET_IDS = 65_535
 
 
 class LabelledCopies:
@@ -113,7 +112,7 @@ class UnlabelledCopies:
         if message.qos:
             newest, self._newest = self._newest, None
             if newest is not None:
-                step = (message.mid - newest.first.mid) % _PACKET_IDS
+                step = (message.mid - newest.first.mid) % PACKET_IDS
                 if 1 < step <= newest.filters + 1:  # the session may have one more filter
                     self._end_short(newest)
         if (run := self._runs.get(message.topic)) is not None:

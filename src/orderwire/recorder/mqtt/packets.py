@@ -11,6 +11,8 @@ from typing import Any
 
 import msgspec
 
+PACKET_IDS = 65_535
+"""They begin at 1."""
 _CORRELATION_DATA, _SUBSCRIPTION_IDENTIFIER, _USER_PROPERTY = 9, 11, 38
 _TEXTS = {3: "ContentType", 8: "ResponseTopic"}
 _IGNORED_BYTES = {1: 1, 2: 4, 35: 2}

@@ -16,14 +16,19 @@ from orderwire.recorder.mqtt.packets import MqttMessage, read_varint
 from orderwire.recorder.mqtt.sparkplug_sessions import EdgeNode, NumberedMessage
 from orderwire.recorder.report import Report
 from orderwire.records.records import SPARKPLUG_SEQ_HEADER
-from orderwire.records.sparkplug import MODULUS, ORDER_HEADER, REORDER_S, SparkplugOrder
+from orderwire.records.sparkplug import (
+    MODULUS,
+    ORDER_HEADER,
+    REORDER_S,
+    SKIPPED_HEADER,
+    SparkplugOrder,
+)
 
 _LOG = logging.getLogger(__name__)
 
 NAMESPACE = "spBv1.0/"
-SKIPPED = "sparkplug-skipped"
-"""Header with the count of sequence numbers that are missing before a message, or `UNKNOWN`."""
 UNKNOWN = b"unknown"
+"""The value of `SKIPPED_HEADER` if nothing shows how many numbers are missing."""
 FILE = "sparkplug.json"
 NODES_MAX = 100_000
 _NUMBERED = re.compile(
@@ -94,8 +99,8 @@ class NodeSequences:
         """The nodes whose first message was no NBIRTH, and until when that may still arrive."""
 
     def check(self, message: MqttMessage, now_s: float) -> bytes | None:
-        """Like `headers`, but return only the header `SKIPPED`."""
-        return self.headers(message, now_s).get(SKIPPED)
+        """Like `headers`, but return only the header `SKIPPED_HEADER`."""
+        return self.headers(message, now_s).get(SKIPPED_HEADER)
 
     def headers(self, message: MqttMessage, now_s: float) -> dict[str, bytes]:
         """Check a message of the Sparkplug namespace, and return its additional headers."""
@@ -120,6 +125,7 @@ class NodeSequences:
             self._wrapped.pop(name, None)
         elif followed.counts and not may_be_old and node.has_wrapped(number, sent_ms):
             self._wrapped.setdefault(name, (previous_s, now_s, node.fewest_lost_in_wrap))
+            headers[SKIPPED_HEADER] = b"%d" % (MODULUS - 1)
         followed.counts = is_next or topic["kind"] == "NBIRTH"
         if may_be_old or number is None:
             node.forget()
@@ -131,11 +137,11 @@ class NodeSequences:
             if order or not topic["kind"].endswith("DATA"):
                 headers[ORDER_HEADER] = (order or SparkplugOrder.NEXT).encode()
             if skipped:
-                headers[SKIPPED] = b"%d" % skipped
+                headers[SKIPPED_HEADER] = b"%d" % skipped
             if topic["kind"] == "NBIRTH" and order:
                 self._unborn.pop(name, None)
             elif topic["kind"] != "NBIRTH" and followed.is_new:
-                headers[SKIPPED] = UNKNOWN
+                headers[SKIPPED_HEADER] = UNKNOWN
                 self._unborn[name] = now_s + REORDER_S
             followed.is_new = False
         if not node.is_settled:
@@ -179,7 +185,7 @@ class NodeSequences:
             del self._unborn[name]
             self._report.warn(
                 "a Sparkplug node was already publishing, so messages before the first one "
-                f"received may be missing; that one has the header {SKIPPED}"
+                f"received may be missing; that one has the header {SKIPPED_HEADER}"
             )
 
     def _count_lost(self, node: str, count: int, since_s: float) -> None:

@@ -53,6 +53,7 @@ class MqttSubscription:
 
     Attributes:
         has_overlap (bool): Whether the session's filters can cause copies.
+        doubted (MqttMessage | None): The last message that `is_copy` could not rule out.
     """
 
     def __init__(
@@ -87,6 +88,10 @@ class MqttSubscription:
         """The QoS levels at which the messages that predate the subscription have all arrived."""
         self._queue_was_empty = False
         self._unpaired: MqttMessage | None = None
+        self._previous: MqttMessage | None = None
+        self.doubted: MqttMessage | None = None
+        self._is_changing = False
+        """Whether old and new filters may both deliver a message, without identifiers."""
 
     def _use(self, filters: list[str]) -> None:
         """Equal filters get equal identifiers in each run, because queued messages have them."""
@@ -124,6 +129,7 @@ class MqttSubscription:
         if changes:
             self._active = ()
             self.unlabelled.forget_runs()
+            self._is_changing = resumed and not connection.has_identifiers
         if not is_v5:
             expect_replay(self.retaining, 1)
         elif not resumed:  # at QoS 0, the retained messages bypass the session's limited queue
@@ -140,8 +146,9 @@ class MqttSubscription:
             )
         if resumed and not self._established:
             await self._remove_old(connection)
-        if resumed and changes and self.has_overlap and not connection.has_identifiers:
+        if self._is_changing:
             await connection.catch_up()
+            self._is_changing = False
         self._active, self._established = self._filters, True
 
     async def request_replay(self, connection: MqttConnection) -> None:
@@ -246,9 +253,13 @@ class MqttSubscription:
             and is_current != self._is_current(first)
             and message.has_content_of(first)
         ):
-            self._unpaired = None
+            self._unpaired = self._previous = None
             self._remove_filters_of(message.topic, connection)
             return True
+        previous = first or self._previous
+        self._previous = message
+        if previous is not None and (self._is_changing or is_current != self._is_current(previous)):
+            self.doubted = message if message.has_content_of(previous) else None
         is_live = self._queue_was_empty or message.qos in self._past_queue
         self._unpaired, self._queue_was_empty = message if is_live else None, False
         return False

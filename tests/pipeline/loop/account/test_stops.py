@@ -157,3 +157,35 @@ def test_removal_by_age_does_not_hide_a_long_interval_of_lost_runs(plant):
     plant.ingest()
     run("lake", "erase", f"--lake={plant.root}", f"--before={at(100) // 10**6}")
     assert found(plant) == [("unknown", None, "stopped", 1, 10**6)]
+
+
+def test_marked_messages_are_late_or_duplicate_until_they_are_explained(plant, tmp_path):
+    marked = [
+        Drop("", "queued_in_stop", at(999), at(1_001), None),
+        Drop("", "queued", at(1_010), at(1_020), None),
+        Drop("", "maybe_repeated", at(1_030), at(1_031), None),
+    ]
+    first, second = Recorder(plant), Recorder(plant, began=1_000)
+    first.write(1)
+    first.announce(1, state="stopped", kind="mqtt")
+    trusting = {"assumptions": ("trusted_session",), "missed_nothing": True}
+    second.announce(0, until=40, kind="mqtt", drops=marked, previous=first.stream, **trusting)
+    plant.ingest()
+    assert found(plant) == [
+        ("late", None, "queued", 1, 1_001),
+        ("late", None, "queued", 1_010, 1_020),
+        ("duplicate", None, "maybe_repeated", 1_030, 1_031),
+    ]
+    assert not find_gaps(Lake(plant.root)).has_losses
+    summary = gaps(plant, *window(50, 60), f"--html={tmp_path}/page.html", status=1)["summary"]
+    assert "intervals with uncertain times: 1" in summary
+    assert '"late"' in (tmp_path / "page.html").read_text()
+    run(
+        "lake",
+        "explain",
+        f"--lake={plant.root}",
+        "--source=*",
+        *window(0, 1_005),
+        "--reason=backup",
+    )
+    assert gaps(plant, *window(50, 60), status=0)

@@ -14,6 +14,7 @@ violation names one of these rules:
   a restart or a suspension are missing. Corruption may also cost a message that it hits or precedes
   by at most 8 KiB, where its header can be.
 - `duplicate`: A message has one row, except in the cases that the reference on bridges lists.
+  `gap_checker` requires a `duplicate` gap for those.
 - `returned`: No device receives its own messages.
 - `integrity`, `order`: A row has its message's content, topic and site. Each topic keeps its order,
   unless Mosquitto was killed.
@@ -152,7 +153,7 @@ def is_near_downtime(site: Site, message: Event) -> bool:
 
 
 def duplicate(site: Site) -> Iterator[str]:
-    """A message has one row. MQTT repeats what a kill left unconfirmed, and one at a change."""
+    """A message has one row. MQTT may repeat what a kill left unconfirmed, or one at a change."""
     final: dict[tuple[str, str | None], LakeRow] = {}
     for first, *others in site.copies.values():
         if not others:

@@ -14,8 +14,10 @@ the missing messages to their counts. A violation names one of these rules:
 - `gap-false`: A `lost` gap of N contains N missing messages that no other gap counts, so a round
   without loss has none. This also holds for reports during the faults. An MQTT message that is
   repeated after a kill and dropped again may count twice.
-- `gap-duplicate`: A message with several rows lies in an `unknown` or `duplicate` gap, and each
-  `duplicate` gap has such a message.
+- `gap-duplicate`: A message with several rows lies in a `duplicate` gap, or with DDS in an
+  `unknown` one. Each `duplicate` gap has such a message, unless it follows a kill, a fault of the
+  spool or a change of the patterns, after which an MQTT bridge may be unable to tell.
+- `gap-late`: An MQTT message whose row is over 5 s late lies in a `late` or `unknown` gap.
 - `gap-stopped`: A `stopped` gap contains a boot of its host.
 - `gap-vague`: A `lost` gap begins and ends within 8.5 s of a missing message or an adjacent row, or
   at a start or end of its bridge. Its start may be open only on a site whose clock was wrong.
@@ -30,8 +32,9 @@ the missing messages to their counts. A violation names one of these rules:
   server it is no gap, but a listed assumption. No other site has such an assumption.
 - `gap-pending`: Nothing is `pending` once the spools are empty and the log is ingested.
 - `gap-dead-letters`: `dead_letter` gaps have the number and the topic of the dead letters.
-- `gap-format`: Times are in order, only `unknown`, `stopped`, `kept` and `overwritten` lack a
-  count, and the exit status is 1 exactly if a gap is `lost`, `unknown` or `duplicate`.
+- `gap-format`: Times are in order, only `unknown`, `stopped`, `kept`, `overwritten` and MQTT's
+  marked messages lack a count, and the exit status is 1 exactly if a gap is `lost`, `unknown`,
+  `duplicate` or `late`.
 
 `tests/lab/chaos/test_edge_gaps.py` has the wrong reports that these rules must reject.
 """
@@ -56,7 +59,8 @@ from orderwire_lab.chaos.edge.history import (
 )
 from orderwire_lab.chaos.edge.matching import BinMatching
 
-STATES = "lost", "unknown", "pending", "dead_letter", "stopped", "duplicate", "kept", "overwritten"
+FAILURES = "lost", "unknown", "duplicate", "late"
+STATES = *FAILURES, "pending", "dead_letter", "stopped", "kept", "overwritten"
 TRUSTED = "trusted_session"
 """The reason of an item of `assumptions`. The checker holds it as a gap with this state."""
 MARGIN_S = 3.0
@@ -65,6 +69,9 @@ _DELAY_S = 600.0
 """A row that is further from its publication has the time of another clock."""
 _STALL_S = 3.0
 """/readyz reports a stall after this long."""
+_QUEUED_S = 2.0
+"""An MQTT bridge marks the messages that have waited for longer."""
+_MAYBE_REPEATED = "maybe_repeated"
 _START_S = 10.0
 """A DDS bridge extends the downtime before it by at most this much."""
 _NO_INTERRUPTIONS = "server_queue", "overwritten"
@@ -263,17 +270,42 @@ def unreported_duplicate(case: GapComparison) -> Iterator[str]:
     site = case.site
     outside = []
     found = set()
+    states = ("unknown", "duplicate") if site.is_dds else ("duplicate",)
     for key, rows in site.copies.items():
         if len(rows) > 1:
             times = [row.stamp_ns / 1e9 for row in rows]
             message = _Missing(site.published[key], times, is_countable=False, restart=None)
             found.update(case.covering("duplicate", message))
-            if not any(case.covering(state, message) for state in ("unknown", "duplicate")):
+            if not any(case.covering(state, message) for state in states):
                 outside.append(message)
     if outside:
         yield f"repeated, but in no gap: {_some(case.show_messages(outside))}"
-    if false := [gap for at, gap in enumerate(case.of["duplicate"]) if at not in found]:
+    unproven = [gap for at, gap in enumerate(case.of["duplicate"]) if at not in found]
+    if false := [gap for gap in unproven if not _is_undecidable(case, gap)]:
         yield f"nothing is repeated in {_some([case.show_gap(gap) for gap in false])}"
+
+
+def _is_undecidable(case: GapComparison, gap: ReportedGap) -> bool:
+    """Return whether a gap has an MQTT bridge's first messages after it has lost track of them."""
+    site = case.site
+    faults = site.of["killed"] + site.of["damage"] + site.of["spool-deleted"]
+    faults += site.of["exited"] if "change-patterns" in site.faults else []
+    returns = _merged((each["at"], site.reconnection(each["at"])) for each in faults)
+    return not site.is_dds and gap.reason == _MAYBE_REPEATED and case.lies_in(gap, returns)
+
+
+def unreported_delay(case: GapComparison) -> Iterator[str]:
+    """A row that has the time of its late arrival lies in a gap. A DDS row has its own time."""
+    site = case.site
+    outside = []
+    for key, rows in () if site.is_dds or len(case.clock_errors) > 1 else site.copies.items():
+        sent = site.published[key]
+        if rows[0].stamp_ns - sent["wall_ns"] > (_QUEUED_S + MARGIN_S) * 1e9:
+            message = _Missing(sent, [sent["wall_ns"] / 1e9], is_countable=False, restart=None)
+            if not any(case.covering(state, message) for state in ("late", "unknown")):
+                outside.append(message)
+    if outside:
+        yield f"late, but in no gap: {_some(case.show_messages(outside))}"
 
 
 def false_stop(case: GapComparison) -> Iterator[str]:
@@ -451,7 +483,9 @@ def malformed(case: GapComparison) -> Iterator[str]:
     """A gap has a known state, times in order, and a count unless it is an interval."""
     for gap in case.gaps:
         in_ring = ("kept", "overwritten") if case.site.has_ring else ()
-        has_right_count = (gap.size is None) == (gap.state in ("unknown", "stopped", *in_ring))
+        is_marked = not case.site.is_dds and (gap.state == "late" or gap.reason == _MAYBE_REPEATED)
+        is_interval = is_marked or gap.state in ("unknown", "stopped", *in_ring)
+        has_right_count = (gap.size is None) == is_interval
         if gap.state not in STATES or gap.start > gap.end or not has_right_count:
             yield case.show_gap(gap)
 
@@ -486,6 +520,7 @@ RULES: dict[str, Callable[[GapComparison], Iterator[str]]] = {
     "gap-missed": missed_gap,
     "gap-false": false_loss,
     "gap-duplicate": unreported_duplicate,
+    "gap-late": unreported_delay,
     "gap-stopped": false_stop,
     "gap-vague": vague_loss,
     "gap-unknown": needless_unknown,
@@ -515,7 +550,7 @@ def check_lake(
     found = []
     if foreign := [str(gap) for gap in gaps if gap.source not in sources]:
         found.append(("gap-false", f"gaps of no site: {_some(foreign)}"))
-    expected = int(any(gap.state in ("lost", "unknown", "duplicate") for gap in gaps))
+    expected = int(any(gap.state in FAILURES for gap in gaps))
     if status not in (None, expected):
         found.append(("gap-format", f"`lake gaps` exited with {status} instead of {expected}"))
     return found
