@@ -50,6 +50,7 @@ class Node:
         now_ms = next(self.clock)
         message = MqttMessage(0, 0, False, False, topic, content)
         message = structs.replace(message, retain=is_retained)
+        self.bridge.expire(now_ms / 1_000)
         headers = self.bridge.headers(message, now_ms / 1_000)
         headers |= {"mqtt-retain": b"1"} if is_retained else {}
         self.client.create(log := "plant" if self.is_shared else kafka_name(topic), 1)
@@ -103,6 +104,7 @@ def test_data_after_a_lost_birth_is_dead_until_the_next_one(node, before, is_bri
     for _ in range(before):
         node.send("NDATA")
     assert node.names() == ["heat"] * before
+    node.wait(60)
     node.make("NBIRTH", "flow")
     if is_bridge_killed:
         node.restart_bridge()

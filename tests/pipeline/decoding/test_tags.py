@@ -169,13 +169,13 @@ def test_a_decimal_comma_and_a_charset_leave_other_devices_alone():
     assert rows(b"\xff\xd8\0\x10", **options) == [Row("value", bytes=b"\xff\xd8\0\x10")]
 
 
-@pytest.mark.parametrize("mark", [b"1", b"superseded"])
-def test_a_replayed_value_is_marked_and_has_only_its_own_time(mark):
+@pytest.mark.parametrize(("mark", "quality"), [(b"1", "replayed"), (b"superseded", "superseded")])
+def test_a_replayed_value_is_marked_and_has_only_its_own_time(mark, quality):
     bad = {"values": [{"id": "a", "v": 1, "q": False}]}
     payloads = ["143", "OFF", json.dumps({"ts": S, "a": 1}), json.dumps(bad)]
     records = records_of([("t", each) for each in payloads], {"mqtt-replayed": mark})
     (table,) = row_maker(records, time_field=("ts",)).decode(records)
-    assert table["quality"].to_pylist() == ["replayed"] * 3 + ["bad"]
+    assert table["quality"].to_pylist() == [quality] * 3 + ["bad"]
     assert table["_time"].to_pylist() == [None, None, AT, None]
 
 

@@ -6,12 +6,15 @@ from collections import defaultdict
 
 import pytest
 from lake_harness import reference_plant
+from lake_harness.gap_commands import run
 from lake_harness.inline_spark import inline_spark
+from lake_harness.recorders import listed
 from registry_harness.sparkplug import metric, payload
 
 from orderwire import Fifo, Persistent, Schema, Topic
 from orderwire.base.names import topic_name
 from orderwire.pipeline import Lake, TopicSource, ingest_table
+from orderwire.pipeline.account.lakes import combined, table_reports
 from orderwire.pipeline.decoding.formats.sparkplug.format import Sparkplug
 from orderwire.pipeline.decoding.formats.tags.format import Tags
 from orderwire.sync import Participant
@@ -88,6 +91,18 @@ def test_births_are_read_only_once_there_is_sparkplug(site, monkeypatch):
     }
     (reason,) = site.lake.read_arrow("t_dead_letters")["reason"].to_pylist()
     assert "request a rebirth" in reason
+
+
+def test_a_birth_under_its_datas_topic_is_accounted_for_and_erased(site):
+    for node in "secret", "other":
+        site.publish(f"spBv1.0/hall/NBIRTH/{node}", payload(metric("Heat", 1, 3, 180), seq=0))
+        site.publish(f"spBv1.0/hall/NDATA/{node}", payload(metric(None, 1, None, 203), seq=1))
+    assert site.ingest() == (4, 0)
+    run("lake", "erase", f"--lake={site.lake.root}", "--topic=+/spBv1.0/hall/+/secret")
+    assert not any(b"secret" in each.read_bytes() for each in site.lake.root.glob("t/_sparkplug/*"))
+    assert site.rows("number") == {"spBv1.0/hall/NDATA/other": [(180,), (203,)]}
+    report = combined(table_reports(site.lake, recompute=True))
+    assert listed(report) == []
 
 
 def test_the_table_remembers_the_flags(table, caplog):

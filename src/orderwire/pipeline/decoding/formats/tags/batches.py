@@ -16,6 +16,7 @@ from orderwire.pipeline.decoding.formats.tags.readings import (
     MAYBE_REPEATED,
     QUEUED,
     REPLAYED,
+    SUPERSEDED,
     TagMessage,
     TagReading,
 )
@@ -123,7 +124,10 @@ class TagBatch:
         return Expanded(values, records, [], self._reasons, sourced)
 
     def _with_marks(self, qualities: pa.Array, times: pa.Array, records: np.ndarray) -> pa.Array:
-        """Mark the queued readings that have no time, and all that may be repeated."""
+        """Mark the readings that are superseded, queued without a time, or maybe repeated."""
+        if (is_superseded := has_replay_mark(self.records, [bridged.SUPERSEDED])).any():
+            is_replayed = as_mask(pc.equal(qualities, REPLAYED))
+            qualities = pc.if_else(is_superseded[records] & is_replayed, SUPERSEDED, qualities)
         if (is_queued := self.transits == Transit.QUEUED).any():
             is_unmarked = ~as_mask(pc.greater(times, 0)) & as_mask(qualities.is_null())
             qualities = pc.if_else(is_queued[records] & is_unmarked, QUEUED, qualities)

@@ -30,6 +30,8 @@ AHEAD_MS_MAX = SKEW_MS_MAX
 """A reading that is dated later than this after it was recorded is from the future."""
 REPLAYED = "replayed"
 """The quality of a value that is older than its record, and valid only at a time of its own."""
+SUPERSEDED = "superseded"
+"""Replaces `REPLAYED` for an earlier value, to which a server may have returned in a crash."""
 QUEUED = "queued"
 """The quality of a reading that waited in a server's queue, and has only its time of arrival."""
 AMBIGUOUS_TIME = "ambiguous_time"
