@@ -32,6 +32,7 @@ EVIDENT = "evident"
 _EPOCH = datetime(1970, 1, 1)
 _EPOCH_UTC = _EPOCH.replace(tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
+_NO_TIME = timedelta()
 _YEAR_PIVOT = 69
 """As in POSIX, a year with two digits lies between 1969 and 2068."""
 _MONTHS = (
@@ -87,6 +88,8 @@ class ParsedTime(NamedTuple):
     """It is in a leap second, and `value` is the last microsecond before that."""
     is_ambiguous: bool
     """The zone's clocks skipped or repeated this time. It has the offset from before the change."""
+    repeats_after: timedelta
+    """The time until its second occurrence, if it has one, and otherwise zero."""
 
     @property
     def is_rounded(self) -> bool:
@@ -152,14 +155,15 @@ def offsets_us(local_us: int, zone: str) -> tuple[int, int]:
 def _moment(parts: tuple[str, ...], default_zone: str) -> ParsedTime:
     day, clock, fraction, offset, zone = parts
     iso = f"{day}T{clock or '00'}{offset}".upper()
-    is_leap = is_ambiguous = False
+    is_leap, set_back = False, _NO_TIME
     try:
         value = datetime.fromisoformat(iso)
     except ValueError:
         value, is_leap = datetime.fromisoformat(_LEAP_SECOND.sub(r"\g<1>59.999999", iso)), True
     if not offset and (zone := zone or default_zone):
         value = value.replace(tzinfo=zone_named(zone))
-        is_ambiguous = value.utcoffset() != value.replace(fold=1).utcoffset()
+        before, after = (value.replace(fold=fold).utcoffset() or _NO_TIME for fold in (0, 1))
+        set_back = before - after
     if value.tzinfo:
         try:
             value = value.astimezone(UTC)
@@ -167,7 +171,7 @@ def _moment(parts: tuple[str, ...], default_zone: str) -> ParsedTime:
             raise ValueError(iso) from None
         if is_leap and value.time() != time_of_day.max:
             raise ValueError(iso)
-    return ParsedTime(value, fraction, is_leap, is_ambiguous)
+    return ParsedTime(value, fraction, is_leap, bool(set_back), max(set_back, _NO_TIME))
 
 
 def _parts(text: str, date_order: str) -> tuple[str, ...]:

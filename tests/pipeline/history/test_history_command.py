@@ -108,8 +108,8 @@ def test_readings_that_the_ingest_may_still_add_wait_for_it(plant, live, topic):
     log = "\n".join(map(payload, (-60, -1, 5, 9))) + "\n"
     live([payload(-1)], "--time-field=Time")
     done = plant.load(log, topic=topic)
-    assert (done.rows, done.duplicates, done.refused_lines) == (1, 1, 2)
-    assert "only until '2024-10-27T03:33:20Z'" in done.errors[0]
+    assert (done.rows, done.duplicates, done.waiting) == (1, 1, 2)
+    assert "may still add 2 of the readings" in done.errors[0]
     assert plant.load(log, "other.jsonl", topic="other").rows == 4
 
     live([payload(5), payload(9)], "--time-field=Time")  # the device's clock is ahead
@@ -154,7 +154,7 @@ def test_retention_is_announced(plant, live):
 
 def test_an_erased_import_can_be_repeated_in_another_zone(plant):
     local = OLD.replace("Z", "")
-    plant.load(local, topic="old/boiler")
+    plant.load(local, topic="old/boiler", time_zone="UTC")
     erased = plant.command("lake", "erase", "--topic=old/boiler")
     assert erased.exit_code == 0, erased.output
     assert plant.load(local, topic="old/boiler", time_zone="-01:00").errors == []

@@ -64,7 +64,7 @@ LAYOUTS = {
         SERIES,
     ),
     "line protocol": (f"boiler,site=a\\ b,line=1 temp=21.5 {NS}\n", SERIES),
-    "payload": ('{"Time":"24/10/2024 08:15","E":{"P":5}}', [("t", "E.P", 5, None, None)]),
+    "payload": ('{"Time":"24/10/2024 08:15Z","E":{"P":5}}', [("t", "E.P", 5, None, None)]),
     "senml": ('[{"bn":"a:","bt":1729757700,"n":"b","v":1}]', [("t", "a:b", 1, None, None)]),
     "timed payload": (
         json.dumps({"topic": "a", "payload": {"ts": NS, "x": 1}}),
@@ -126,7 +126,7 @@ def test_the_topic_takes_columns_and_the_name_of_the_file(plant):
         (SHEET.encode("cp1252"), {}, "--charset cp1252"),
         (b"PK\x03\x04", {}, "save it as CSV"),
         ('{"a":1}', {}, "line 1: it has no time"),
-        ('{"time":"2024-10-27T02:30:00","a":1}', {"time_zone": "CET"}, "append its offset"),
+        ('{"time":"2024-03-31T02:30:00","a":1}', {"time_zone": "CET"}, "append its offset"),
         ('{"values":[{"id":"a","v":1,"t":"03/04/2024"}]}', {}, "--date-order"),
         (json.dumps([{"time": AT, "a": 1}]), {}, "jq -c"),
         (json.dumps({"tst": AT, "topic": "a", "retain": 1, "payload": "1"}), {}, "retained"),
@@ -178,12 +178,12 @@ def test_a_time_of_day_with_an_unknown_name_is_not_taken_for_a_reading(plant, da
     content = f"{date};a;{clock}\n{line}\n"
     (error,) = plant.load(content).errors
     assert f"'{date}+{clock}'" in error
-    assert plant.load(content, time_field=f"{date}+{clock}").errors == []
+    assert plant.load(content, time_field=f"{date}+{clock}", time_zone="UTC").errors == []
     assert plant.rows("_time", "tag") == [("2024-10-24 08:15:00", "a")]
 
 
 def test_a_daily_reading_can_be_a_time_of_day(plant):
-    plant.load("Date,sunrise\n2024-10-24,07:52\n", time_field="Date")
+    plant.load("Date,sunrise\n2024-10-24,07:52\n", time_field="Date", time_zone="UTC")
     assert plant.rows("_time", "text") == [("2024-10-24 00:00:00", "07:52")]
 
 
@@ -204,7 +204,7 @@ def test_a_time_that_another_column_completes_is_refused(plant, content, part):
 
 
 def test_a_shift_is_no_part_of_a_complete_time(plant):
-    plant.load("Time,shift\n2024-10-24 14:00,PM\n2024-10-25T08:00:00Z,AM\n")
+    plant.load("Time,shift\n2024-10-24 14:00,PM\n2024-10-25T08:00:00Z,AM\n", time_zone="UTC")
     assert plant.rows("text") == [("PM",), ("AM",)]
 
 

@@ -85,14 +85,14 @@ def test_readings_of_one_time_may_span_two_commits(plant, small_rounds):
 
 
 def test_corrected_options_add_only_the_refused_lines(plant):
-    assert plant.load(DATES).refused_lines == 1
-    done = plant.load(DATES, date_order="dmy")
+    assert plant.load(DATES, time_zone="UTC").refused_lines == 1
+    done = plant.load(DATES, date_order="dmy", time_zone="UTC")
     assert (done.rows, done.errors) == (1, [])
     assert plant.rows("_time") == [("2024-04-03 08:00:00",), ("2024-10-24 08:00:00",)]
 
 
 def test_another_zone_applies_to_a_line_only_after_its_readings_are_gone(plant):
-    plant.load(DATES)
+    plant.load(DATES, time_zone="UTC")
     options = {"date_order": "dmy", "time_zone": "+02:00"}
     (error,) = plant.load(DATES + "25/10/2024 08:00Z,3\n", "renamed.csv", **options).errors
     assert "line 2: the table has this line" in error
@@ -108,7 +108,7 @@ def test_version_1_of_the_ledger(plant):
     (stored,) = (plant.lake.path("plant") / "_imports").iterdir()
     shutil.copy(LEDGER, stored)
     vacuum(plant.lake, "plant", 0, override_retention=True)
-    (error,) = plant.load(DATES, date_order="dmy").errors
+    (error,) = plant.load(DATES, date_order="dmy", time_zone="UTC").errors
     assert "--time-zone Europe/Berlin --date-order mdy" in error
     stored.write_text(LEDGER.read_text().replace('"version":1', '"version":3'))
     with pytest.raises(LakeError, match="later release"):

@@ -122,6 +122,6 @@ def test_corrected_rules_add_only_the_readings_with_new_names(plant):
 
 def test_new_rules_do_not_hide_another_zone(plant):
     content = "time,a,b\n2024-10-24 08:15,1,2\n"
-    plant.load(content)
+    plant.load(content, time_zone="UTC")
     (error,) = plant.load(content, tag="a=c", time_zone="+02:00").errors
     assert "the table has this line" in error

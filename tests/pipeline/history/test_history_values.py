@@ -43,7 +43,7 @@ def read(text, options):
     ],
 )
 def test_a_time(text, options, utc):
-    assert read(text, options) == datetime.fromisoformat(f"{utc}Z")
+    assert read(text, {"time_zone": "UTC"} | options) == datetime.fromisoformat(f"{utc}Z")
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_a_time(text, options, utc):
         ("03/04/2026", {}, "ambiguous; pass --date-order"),
         ("24/10/26", {}, "ambiguous; pass --date-order"),
         ("24/10/2026", {"date_order": "mdy"}, "check --date-order"),
-        ("2026-10-25 02:30", BERLIN, "append its offset"),
+        ("2026-10-24 02:30", {}, "has no zone"),
         ("2026-03-29 02:30", BERLIN, "append its offset"),
         ("46085.34375", {}, "spreadsheet"),
         ("1,79283E+12", {}, "rounded"),

@@ -34,7 +34,7 @@ def _required_without_files(
     "ingest",
     sections={
         "Files instead of topics": "--file --types --robot --date-order --tag --quality-field "
-        "--good-quality --ahead-of-ingest",
+        "--good-quality --ahead-of-ingest --fill-covered",
         "Decoding": "--format --schema* --key-schema-file --message-type --unframed --decode-keys "
         "--declared-only --epoch-unit --base64-decimals --decimal-comma --charset --time-* "
         "--csv-delimiter --bad-fields --dead-letters-max --retry-dead-letters --freeze-types "
@@ -99,6 +99,11 @@ def _required_without_files(
     "--ahead-of-ingest",
     is_flag=True,
     help="With --file and --table: also add readings that the table's ingest may still add.",
+)
+@click.option(
+    "--fill-covered",
+    is_flag=True,
+    help="With --file and --table: also add missing readings at times that have no gap.",
 )
 @address_option("--bootstrap", callback=_required_without_files)
 @click.option(
@@ -213,14 +218,16 @@ def _required_without_files(
     metavar="FIELD",
     multiple=True,
     help="Take _time from this field, such as params.ts: ISO 8601, or seconds to nanoseconds since "
-    "1970. Repeatable; the first with a plausible time counts, and otherwise the record's time.",
+    "1970. Repeatable; the first with a plausible time counts, and otherwise the record's time. "
+    "With --format tags, usual fields such as timestamp count too, unless a FIELD is empty.",
 )
 @click.option(
     "--time-zone",
     metavar="[PATTERN=]ZONE",
     multiple=True,
     help="Zone of the times without an offset in --schema and --time-field, such as "
-    "Europe/Berlin. Repeatable; a topic gets the zone of its first matching pattern. Default: UTC.",
+    "Europe/Berlin. Repeatable; a topic gets the zone of its first matching pattern. Default: UTC, "
+    "but --file with --table refuses local times without a zone.",
 )
 @click.option(
     "--bad-fields",

@@ -26,10 +26,13 @@ _TYPED_OPTIONS = (
 """The options that need a typed table. --types has its own check, because --file takes it too."""
 _FILE_OPTIONS = ("files", "lake_path", "master", "memory_mib", "as_json", "config", "log_level")
 _BAG_OPTIONS = ("types", "robot", "retry_dead_letters")
-_ONLY_IMPORT_OPTIONS = ("date_order", "tag", "quality_field", "good_quality", "ahead_of_ingest")
+_ONLY_IMPORT_OPTIONS = (
+    *("date_order", "tag", "quality_field", "good_quality"),
+    *("ahead_of_ingest", "fill_covered"),
+)
 IMPORT_OPTIONS = (
     *_ONLY_IMPORT_OPTIONS,
-    *("time_field", "time_zone", "epoch_unit"),
+    *("time_field", "time_zone", "epoch_unit", "shifts"),
     *("csv_delimiter", "decimal_comma", "charset", "tag_list"),
 )
 """The options that `import_history` takes under the same names."""

@@ -39,7 +39,10 @@ def ingest(given: Mapping[str, Any]) -> None:
     if given["as_json"]:
         emit_json({"lake": str(lake.root), "table": table, **msgspec.structs.asdict(done)})
     else:
-        emit(f"readings: {done.rows:,} added to table {table}, {done.duplicates:,} duplicates")
+        emit(
+            f"readings: {done.rows:,} added to table {table}, {done.duplicates:,} duplicates, "
+            f"{done.recorded:,} covered by the live recording"
+        )
         emit(
             f"lines: {done.imported_lines:,} imported, {done.refused_lines:,} refused, "
             f"{done.skipped_lines:,} without readings"

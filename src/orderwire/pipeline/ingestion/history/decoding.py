@@ -1,24 +1,29 @@
 """Decode a block into files of readings, which wait for `matching`. Executors run it."""
 
-from collections.abc import Callable, Sequence
+import uuid
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from operator import itemgetter
 from pathlib import PurePath
 
+import msgspec
 import pyarrow as pa
 
-from orderwire.base.tabular.locations import Location
+from orderwire.base.tabular.locations import Location, put
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
 from orderwire.pipeline.ingestion.history.blocks import HistoryBlock
 from orderwire.pipeline.ingestion.history.csv_reader import CsvReader
 from orderwire.pipeline.ingestion.history.entries import EntryContext
 from orderwire.pipeline.ingestion.history.findings import LineError, LineTally
 from orderwire.pipeline.ingestion.history.json_reader import JsonReader
-from orderwire.pipeline.ingestion.history.live_edge import Edges, ahead_of
 from orderwire.pipeline.ingestion.history.matching import READINGS, WaitingFile, write_waiting
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.history.point_reader import PointReader
 from orderwire.pipeline.ingestion.history.reader import EntryReader, Row, UntimedError
+from orderwire.pipeline.ingestion.history.repeated_hour import Unsettled, settled
+from orderwire.pipeline.ingestion.history.series import Aliases
+from orderwire.pipeline.ingestion.history.times import RepeatedTime
 
 FILE_ROWS = 131_072
 READERS: dict[str, Callable[..., EntryReader]] = {
@@ -42,6 +47,8 @@ class DecodedBlock:
     tally: LineTally = field(default_factory=LineTally)
     former: dict[ImportOptions, WaitingFile] = field(default_factory=dict)
     """Readings that only earlier options give. Their lines were refused."""
+    unsettled: list[Location] = field(default_factory=list)
+    """Files of the readings whose local times occur twice, which wait for `settle`."""
 
 
 @dataclass
@@ -76,22 +83,21 @@ class _EarlierImport:
 
 
 def decode(
-    folder: Location, options: ImportOptions, now_us: int, edges: Edges, block: HistoryBlock
+    folder: Location, options: ImportOptions, now_us: int, aliases: Aliases, block: HistoryBlock
 ) -> DecodedBlock:
     """Stage the readings of each line, or else refuse it."""
     stem = PurePath(block.file.name.removesuffix(".gz")).stem
-    reader, *others = (
-        READERS[block.dialect.syntax](each, block.dialect, stem, now_us)
-        for each in (options, *block.earlier)
-    )
+    new_reader = READERS[block.dialect.syntax]
+    reader = new_reader(options, block.dialect, stem, now_us)
+    # Up to 0.8.0, an import without a zone read local times as UTC.
+    others = [new_reader(each, block.dialect, stem, now_us, "Z") for each in block.earlier]
     earlier = [_EarlierImport(each, each.options.naming() == options.naming()) for each in others]
     report = DecodedBlock()
     collected: list[Row] = []
+    unsettled: list[Unsettled] = []
     for context, entries in block.sections():
         for line, span, text in entries:
             rows, error = _read(reader, context, text)
-            if edges and (early := ahead_of(edges, rows)):
-                rows, error = [], early
             for each in earlier:
                 if rows and each.differs(context, text, rows):
                     rows = []
@@ -104,19 +110,45 @@ def decode(
                 report.tally.skipped += span
             for warning in reader.warnings:
                 report.tally.warnings.add(warning, line)
-            collected += rows
+            if rows:
+                report.tally.add_time(int(rows[0][0]))
+            for row in _with_live_tags(rows, aliases, report.tally) if aliases else rows:
+                if isinstance(time := row[0], RepeatedTime):
+                    unsettled.append(Unsettled(line, time.second_us, (int(time), *row[1:])))
+                else:
+                    collected.append(row)
             if len(collected) >= FILE_ROWS:
                 report.waiting.append(_write(collected, folder, block.file))
                 collected = []
     if collected:
         report.waiting.append(_write(collected, folder, block.file))
+    if unsettled:
+        report.unsettled.append(folder / uuid.uuid4().hex)
+        put(report.unsettled[0], msgspec.msgpack.encode(unsettled), sync=False)
     report.tally.has_good = reader.qualities.has_good
     report.tally.first_bad = reader.qualities.first_bad
     report.tally.used_rules = reader.tags.used
     for each in earlier:
         if each.former:
-            report.former[each.reader.options] = _write(each.evidence(), folder, block.file)
+            evidence = _with_live_tags(each.evidence(), aliases, LineTally())
+            report.former[each.reader.options] = _write(evidence, folder, block.file)
     return report
+
+
+def settle(folder: Location, file: tuple[Location, LineTally, list[Location]]) -> WaitingFile:
+    """Stage the `unsettled` readings of a file's blocks, given its path and its tally."""
+    origin, tally, staged = file
+    parts = (msgspec.msgpack.decode(each.read_bytes(), type=list[Unsettled]) for each in staged)
+    return _write([*settled(chain.from_iterable(parts), tally.rises, tally.falls)], folder, origin)
+
+
+def _with_live_tags(rows: Iterable[Row], aliases: Aliases, tally: LineTally) -> list[Row]:
+    renamed = []
+    for row in rows:
+        if tag := aliases.get(row[1:3]):
+            tally.aliases[row[2]] = tag
+        renamed.append((*row[:2], tag, *row[3:]) if tag else row)
+    return renamed
 
 
 def _read(

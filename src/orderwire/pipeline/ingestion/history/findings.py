@@ -100,6 +100,20 @@ class LineTally:
     """The first quality that is not."""
     used_rules: set[str] = field(default_factory=set)
     """The values of the option `tag` that have named a reading."""
+    rises: int = 0
+    falls: int = 0
+    """How often a line's time is later, and how often earlier, than the previous line's."""
+    first_us: int = 0
+    last_us: int = 0
+    aliases: dict[str, str] = field(default_factory=dict)
+    """The live tags under which the readings of other names were stored."""
+
+    def add_time(self, time_us: int) -> None:
+        """Count the step to the next line's time."""
+        self.rises += 0 < self.last_us < time_us
+        self.falls += time_us < self.last_us
+        self.first_us = self.first_us or time_us
+        self.last_us = time_us
 
     def extend(self, later: "LineTally") -> None:
         """Add the tally of later lines."""
@@ -110,3 +124,9 @@ class LineTally:
         self.has_good |= later.has_good
         self.first_bad = self.first_bad or later.first_bad
         self.used_rules |= later.used_rules
+        if later.first_us:
+            self.add_time(later.first_us)
+            self.last_us = later.last_us
+        self.rises += later.rises
+        self.falls += later.falls
+        self.aliases |= later.aliases

@@ -3,20 +3,13 @@
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from orderwire.pipeline.decoding.formats.tags.columns import METADATA
 from orderwire.pipeline.decoding.formats.tags.paths import TAG_CHARACTERS_MAX
+from orderwire.pipeline.decoding.time_names import CLOCKS, DATES, TIMES, folded
 from orderwire.pipeline.ingestion.history.findings import LineError
 
-_DATES = ("date", "datum")
-_CLOCKS = ("time", "zeit", "uhrzeit")
-_TIMES = (
-    *("timestamp", "datetime", "sourcetimestamp", "tstamp", "timestring", "zeitstempel"),
-    *_DATES,
-    *_CLOCKS,
-    *("ts", "tst"),
-    *("lastchanged", "lastupdated", "lastseen", "createdat", "receivedat", "unixtime", "epoch"),
-)
 _DEVICES = ("entityid", "entity", "deviceid", "device", "sensorid")
 _TAGS = ("tag", "tagname", "tagpath", "metric", "variable", "varname", "sensor", "name", "field")
 _VALUES = ("value", "varvalue", "wert")
@@ -25,18 +18,13 @@ _FLUX = ("", "result", "table", "_start", "_stop")
 """The columns that describe a query of InfluxDB 2, and not its data."""
 _OWN = (*METADATA.names, "_local_time")
 """The columns of Orderwire's own exports that are no readings."""
-_DECORATION = re.compile(r"\([^()]*\)|\[[^\[\]]*\]|utc$|[\W_]")
-
-
-def _folded(name: str) -> str:
-    """Normalise a column's name, so that `Time Stamp (UTC)` becomes `timestamp`."""
-    return _DECORATION.sub("", name.lower())
+_IN_UTC = re.compile(r"(?i)(utc|gmt)\W*$")
 
 
 def time_columns(names: Sequence[str], time_fields: Sequence[str]) -> list[int]:
     """Return the column with the time, or those with the date and the time of day, or none."""
     lowered = [name.lower() for name in names]
-    folded = [_folded(name) for name in names]
+    usual = [folded(name) for name in names]
     chosen = _first(names, time_fields or ["_time"])
     if chosen is None:
         chosen = _first(lowered, map(str.lower, time_fields))
@@ -44,10 +32,10 @@ def time_columns(names: Sequence[str], time_fields: Sequence[str]) -> list[int]:
         if chosen is None and clock and date in lowered and clock in lowered:
             return [lowered.index(date), lowered.index(clock)]
     if chosen is None and not time_fields:
-        chosen = _first(folded, _TIMES)
+        chosen = _first(usual, TIMES)
     if chosen is None:
         return []
-    pair = [at for at in (_first(folded, _DATES), _first(folded, _CLOCKS)) if at is not None]
+    pair = [at for at in (_first(usual, DATES), _first(usual, CLOCKS)) if at is not None]
     return pair if chosen in pair and names[chosen] != "_time" else [chosen]
 
 
@@ -78,13 +66,18 @@ class HeaderColumns:
     """Each of these is a tag."""
     unnamed: list[int] = field(default_factory=list)
 
+    @cached_property
+    def is_in_utc(self) -> bool:
+        """Whether the time's name says so, as `Time (UTC)` does."""
+        return any(_IN_UTC.search(self.names[at]) for at in self.time)
+
 
 class _Unassigned:
     """The columns that have no role yet."""
 
     def __init__(self, names: Sequence[str], taken: Iterable[int]) -> None:
         self._names = names
-        self.folded = {at: _folded(name) for at, name in enumerate(names)}
+        self.folded = {at: folded(name) for at, name in enumerate(names)}
         for at in taken:
             self.folded.pop(at, None)
 
@@ -144,13 +137,13 @@ def columns_of(
 
 
 def _assign_usual(columns: HeaderColumns, left: _Unassigned) -> None:
-    is_entity = "entityid" in map(_folded, columns.names)
+    is_entity = "entityid" in map(folded, columns.names)
     columns.topic = left.take("topic")
     columns.device = left.take(*_DEVICES)
     if left.has("tag") and not left.has(*_VALUES):
         found = {name: left.take(name) for name in ("number", "text", "bytes")}
         columns.stored = {name: at for name, at in found.items() if at is not None}
-    if left.has("payload") and "topic" in map(_folded, columns.names):
+    if left.has("payload") and "topic" in map(folded, columns.names):
         columns.payload = left.take("payload")
     elif columns.stored or (left.has(*_TAGS) and left.has(*_VALUES)):
         columns.tag = left.take(*_TAGS)

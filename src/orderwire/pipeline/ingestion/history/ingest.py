@@ -9,6 +9,7 @@ so a commit fails if another import has committed since the table was read.
 import logging
 import time
 import uuid
+from collections import ChainMap, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -18,7 +19,6 @@ import msgspec
 from pyspark.sql import SparkSession
 
 from orderwire.base.tabular.locations import Location, remove_folder
-from orderwire.pipeline.account import horizon
 from orderwire.pipeline.decoding import kinds
 from orderwire.pipeline.decoding.formats.tags.columns import STORED
 from orderwire.pipeline.errors import (
@@ -29,13 +29,14 @@ from orderwire.pipeline.errors import (
 )
 from orderwire.pipeline.ingestion.history import arguments, matching
 from orderwire.pipeline.ingestion.history.blocks import DividedFile, HistoryBlock, TextFile, divide
-from orderwire.pipeline.ingestion.history.decoding import DecodedBlock, decode
-from orderwire.pipeline.ingestion.history.edge_search import find_edges
+from orderwire.pipeline.ingestion.history.decoding import DecodedBlock, decode, settle
 from orderwire.pipeline.ingestion.history.findings import shown
 from orderwire.pipeline.ingestion.history.ledger import PastImports
-from orderwire.pipeline.ingestion.history.live_edge import Edges
 from orderwire.pipeline.ingestion.history.matching import ImportPeriod, Matched, WaitingFile
 from orderwire.pipeline.ingestion.history.options import ImportOptions
+from orderwire.pipeline.ingestion.history.overlap import Verdict
+from orderwire.pipeline.ingestion.history.recording import LiveRecording
+from orderwire.pipeline.ingestion.history.series import RECORD_TIME
 from orderwire.pipeline.ingestion.shares import make_folder
 from orderwire.pipeline.ingestion.typed.landing import COMMIT_ATTEMPTS_MAX
 from orderwire.pipeline.ingestion.typed.target import TargetTable
@@ -48,12 +49,16 @@ from orderwire.pipeline.spark.sizes import groups_of
 from orderwire.pipeline.storage.features import check_readable
 from orderwire.pipeline.storage.lake import FILES_LOCK_SECONDS, Lake
 from orderwire.pipeline.storage.lake_files import reported_files
+from orderwire.pipeline.views.calendar import checked_shifts
 
 _LOG = logging.getLogger(__name__)
 APPLICATION = "import"
 ROUND_BYTES_PER_CORE = 64 << 20
 """The text of one commit. It limits the waiting readings, and the work that a crash can undo."""
 _US_PER_MS = 1_000
+_ANY_MS = 0, 2**62
+_RECENT_S = 7 * 86_400
+"""How long the log keeps records by default."""
 
 
 class HistoryImported(msgspec.Struct, frozen=True):
@@ -63,6 +68,10 @@ class HistoryImported(msgspec.Struct, frozen=True):
     """The readings that were added."""
     duplicates: int
     """The readings that the table or another line had already."""
+    recorded: int
+    """The readings that were left out because the live recording has them, or covers their time."""
+    waiting: int
+    """The readings that were refused because the table's ingest may still add them."""
     imported_lines: int
     skipped_lines: int
     """Headers, comments, and other lines without a reading."""
@@ -90,13 +99,16 @@ def import_history(
     tag: Iterable[str] | str = (),
     quality_field: str | None = None,
     good_quality: Iterable[str | int] | str | int | None = None,
+    shifts: Iterable[str] | str = (),
     ahead_of_ingest: bool = False,
+    fill_covered: bool = False,
 ) -> HistoryImported:
     """Add the readings in CSV, JSON Lines and InfluxDB's line protocol to a tag table.
 
-    A reading is left out if the table has one with its topic, tag, time and value, so files may
-    overlap, grow or be imported again. The table's ingest can keep running. Lines that cannot be
-    read are listed in the result's `errors`, and all others are imported.
+    Files may overlap each other, grow or be imported again. Within the time that the live
+    recording covers, a live series gets only the readings of its gaps. The table's ingest can keep
+    running. Lines that cannot be read are listed in the result's `errors`, and all others are
+    imported.
 
     Args:
         spark: A session with its own JVM, not Spark Connect.
@@ -108,7 +120,7 @@ def import_history(
         time_field: The column or field with the time, unless it has a usual name. `A+B` joins two
             columns with the date and the time of day.
         time_zone: The zone of the times without an offset, also by topic as in `ingest_table`.
-            Default: that of the table's ingest, or else UTC.
+            Default: that of the table's ingest. Without either, such lines are refused.
         date_order: `dmy`, `mdy` or `ymd`, for dates such as `03/04/2026`.
         epoch_unit: `d`, `s`, `ms`, `us` or `ns`, for times since 1970. By default, their number of
             digits decides.
@@ -122,13 +134,19 @@ def import_history(
             `*_Quality`, the `*` stands for each reading's name.
         good_quality: The qualities that are good, in any case, and with `*` for any text. Default:
             `good`, `ok`, `true` and, with a warning, 192.
-        ahead_of_ingest: Also add a live topic's readings that are later than the table's newest
-            record. They are stored twice if the table's ingest gets them too.
+        shifts: As in `ingest_table`, for a table without an ingest. Such a table also remembers
+            the first `time_zone` other than UTC as the plant's.
+        ahead_of_ingest: Also add the readings that the table's ingest may still add. They are
+            stored twice if it does.
+        fill_covered: Also add the readings that the table lacks although it has no gap at their
+            time, such as those that a device logged while it could not publish.
 
     Raises:
         PipelineError: An argument is invalid, or the lake cannot be used.
     """
     options = arguments.checked_options(locals())
+    shifts = (shifts,) if isinstance(shifts, str) else tuple(shifts)
+    checked_shifts(shifts)
     if not compat.has_jvm(spark):
         raise OptionError("importing files needs a session with its own JVM")
     arguments.check_table(lake, table)
@@ -140,9 +158,15 @@ def import_history(
         remove_folder(staging.parent)
         lake.clean(table, APPLICATION)
         held.callback(remove_folder, staging)
-        edges = {} if ahead_of_ingest else find_edges(spark, lake, table)
-        run = _Run(spark, lake, table, options, staging, edges)
+        live = LiveRecording(
+            spark, lake, table, fill_covered=fill_covered, is_ahead=ahead_of_ingest
+        )
+        if shifts and live.exists:
+            raise OptionError(f"table {table} has an ingest; give --shifts to that")
+        run = _Run(spark, lake, table, options, staging, live)
         run.import_files(found)
+        if not live.exists:
+            run.remember_calendar(shifts)
     return run.result(others)
 
 
@@ -162,10 +186,10 @@ class _Run:
     table: str
     options: ImportOptions
     staging: Location
-    edges: Edges
+    live: LiveRecording
     files: dict[Location, DividedFile] = field(default_factory=dict)
     matched: list[Matched] = field(default_factory=list)
-    """The tasks' reports on the batches that were committed."""
+    """The tasks' reports on the batches that were committed, or had nothing new."""
     readings: int = 0
     """All that were decoded so far, including those that the table had already."""
     renamed: list[Location] = field(default_factory=list)
@@ -174,9 +198,7 @@ class _Run:
     def __post_init__(self) -> None:
         remembered = self._target().declared.notation
         self.options = msgspec.structs.replace(self.options, remembered=remembered)
-        root = self.lake.path(self.table)
-        self._past_imports = PastImports(root, self.options)
-        self._horizon_ms = horizon.load(root, horizon.WHOLE_TABLE).before_ms
+        self._past_imports = PastImports(self.lake.path(self.table), self.options)
 
     def import_files(self, files: Sequence[TextFile]) -> None:
         round_bytes = ROUND_BYTES_PER_CORE * self.spark.sparkContext.defaultParallelism
@@ -197,6 +219,18 @@ class _Run:
                 remove_folder(self.staging / f"round-{number - 1}")
             remove_folder(self.staging)
 
+    def remember_calendar(self, shifts: Sequence[str]) -> None:
+        """Give the table's views the plant's zone and shifts."""
+        target = self._target()
+        declared = target.declared
+        notation = declared.notation or kinds.Notation()
+        if not notation.time_zone and self.options.time_zone not in ("", "UTC", "Z"):
+            notation = msgspec.structs.replace(notation, time_zone=self.options.time_zone)
+            declared = msgspec.structs.replace(declared, notation=notation)
+        if target.columns and (shifts or declared != target.declared):
+            target.shifts = shifts
+            target.create(STORED, declared)
+
     def _import_blocks(
         self, blocks: Sequence[HistoryBlock], folder: Location, preceding: Sequence[WaitingFile]
     ) -> list[WaitingFile]:
@@ -207,12 +241,17 @@ class _Run:
         make_folder(folder)
         waiting = []
         heads = []
+        unsettled = defaultdict(list)
         reports = self._decode(blocks, folder)
         for block, report in zip(blocks, reports, strict=True):
             self.files[block.file].tally.extend(report.tally)
-            if report.waiting:
-                waiting += report.waiting
+            waiting += report.waiting
+            if report.unsettled:
+                unsettled[block.file] += report.unsettled
+            if report.waiting or report.unsettled:
                 heads.append(self.files[block.file].head)
+        staged = [(path, self.files[path].tally, own) for path, own in unsettled.items()]
+        waiting += map_tasks(self.spark, partial(settle, folder), staged)
         if waiting:
             target = self._target()
             target.check_layout(as_tags=True)
@@ -233,7 +272,7 @@ class _Run:
 
         A block is decoded again without those earlier options whose readings the table lacks.
         """
-        task = partial(decode, folder, self.options, time.time_ns() // 1_000, self.edges)
+        task = partial(decode, folder, self.options, time.time_ns() // 1_000, self.live.aliases)
         reports: dict[int, DecodedBlock] = {}
         left = dict(enumerate(blocks))
         while left:
@@ -256,13 +295,15 @@ class _Run:
         lake = self.lake
         table = self.table
         reports: list[Matched] = []
+        periods = [
+            self.live.around(it).with_waiting(waiting) for it in matching.periods_of(waiting)
+        ]
 
         def write(folder: Location) -> list[Location]:
             make_folder(folder)
-            task = partial(matching.write_new, folder, self._horizon_ms * _US_PER_MS)
+            task = partial(matching.write_new, folder, self.live.horizon_us)
             with operations.exclusively(lake, table):  # a running ingest postpones its vacuum
-                periods = self._with_stored(matching.periods_of(waiting))
-                reports[:] = map_tasks(self.spark, task, periods)
+                reports[:] = map_tasks(self.spark, task, self._with_stored(periods))
             if not (rows := {name: n for each in reports for name, n in each.files.items()}):
                 raise _NothingNewError
             return reported_files(folder, rows)
@@ -274,23 +315,31 @@ class _Run:
                     self.matched += reports
                     return
             except _NothingNewError:
+                self.matched += reports
                 return
             except (TableChangedError, InterferenceError) as error:
                 _LOG.info("repeating a commit: %s", error)
         raise InterferenceError(f"other programs keep changing table {table}; run again")
 
     def _with_stored(self, periods: Iterable[ImportPeriod]) -> list[ImportPeriod]:
-        """Give each period the table's files that may have rows in it."""
+        """Give each period the table's files that may have rows in it, or partners for them."""
         table = self.lake.existing(self.table)
-        bounds = {path: bounds_ms(file, kinds.TIME.name) for path, file in table.files.items()}
+        bounds = {  # by either time
+            path: [
+                bounds_ms(file, kinds.TIME.name) or _ANY_MS,
+                bounds_ms(file, RECORD_TIME) or (0, 0),
+            ]
+            for path, file in table.files.items()
+        }
         found = []
         for period in periods:
-            first_ms = period.first_us // _US_PER_MS
-            last_ms = period.last_us // _US_PER_MS
+            wide = period.widened()
+            first_ms = wide.first_us // _US_PER_MS
+            last_ms = wide.last_us // _US_PER_MS
             files = [
                 path
                 for path, own in bounds.items()
-                if own is None or (own[0] <= last_ms and first_ms <= own[1])
+                if any(least <= last_ms and first_ms <= most for least, most in own)
             ]
             check_readable(table, files)
             found.append(period._replace(stored=files))
@@ -303,9 +352,18 @@ class _Run:
             errors += [report.damage] if report.damage else []
         tallies = [report.tally for report in self.files.values()]
         rows = sum(sum(each.files.values()) for each in self.matched)
+        recorded, _ = self._judged(Verdict.RECORDED)
+        waiting, example = self._judged(Verdict.EXPECTED)
+        if waiting:
+            errors.append(
+                f"the table's ingest may still add {waiting:,} of the readings, such as {example}. "
+                "Import again once it has caught up, or pass --ahead-of-ingest if it never will"
+            )
         return HistoryImported(
             rows=rows,
-            duplicates=self.readings - rows,
+            duplicates=self.readings - rows - recorded - waiting,
+            recorded=recorded,
+            waiting=waiting,
             imported_lines=sum(each.imported for each in tallies),
             skipped_lines=sum(each.skipped for each in tallies),
             refused_lines=sum(each.refused.count for each in tallies),
@@ -313,9 +371,43 @@ class _Run:
             warnings=[*self._warnings(other_files)],
         )
 
+    def _judged(self, verdict: Verdict) -> tuple[int, str]:
+        """Return the number of readings with a verdict, and one of them."""
+        own = [each for each in self.matched if verdict in each.verdicts]
+        return sum(each.verdicts[verdict] for each in own), own[0].examples[verdict] if own else ""
+
+    def _about_recording(self) -> Iterable[str]:
+        count, example = self._judged(Verdict.RECORDED)
+        if count:
+            yield (
+                f"{count:,} readings were left out, because the live recording has them or has no "
+                f"gap at their time, such as {example}"
+            )
+        count, example = self._judged(Verdict.NEW_SERIES)
+        if count:
+            yield (
+                f"{count:,} new readings belong to series that the live recording lacks, although "
+                f"it covers their time, such as {example}. If it has them under other names, erase "
+                "the imported ones, and give those names with --topic and --tag"
+            )
+        if aliases := ChainMap(*(each.tally.aliases for each in self.files.values())):
+            name = min(aliases)
+            yield (
+                f"{len(aliases):,} names were taken for live tags, such as {name!r} for "
+                f"{aliases[name]!r}"
+            )
+        latest_s = max((each.latest_us for each in self.matched), default=0) / 1e6
+        if not self.live.exists and latest_s > time.time() - _RECENT_S:
+            yield (
+                f"table {self.table} has no live recording yet. If a bridge has recorded these "
+                "readings too, its ingest will add them again; in that case erase them, and import "
+                "them after the ingest's first run"
+            )
+
     def _warnings(self, other_files: Sequence[Location]) -> Iterable[str]:
+        yield from self._about_recording()
         if expired := sum(each.expired for each in self.matched):
-            day = time.strftime("%Y-%m-%d", time.gmtime(self._horizon_ms / 1_000))
+            day = time.strftime("%Y-%m-%d", time.gmtime(self.live.horizon_us / 1e6))
             yield (
                 f"at least {expired:,} of the new readings are older than table {self.table} keeps "
                 f"them (since {day}), so its ingest's --keep-days will remove them. Raise that "
@@ -332,7 +424,7 @@ class _Run:
                 f"{len(other_files):,} files were left out because of their extensions, such as "
                 f"{other_files[0]}; name such a file itself to import it"
             )
-        if self.renamed and self.matched:
+        if self.renamed and any(each.files for each in self.matched):
             yield (
                 f"{self.renamed[0]} was imported with other tags before; any readings that the "
                 "table has under those stay until you erase them"

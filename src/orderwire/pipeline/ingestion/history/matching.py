@@ -2,14 +2,15 @@
 
 Two readings are the same if they have the same topic, tag, time and value. Decoded readings wait in
 files that are sorted by time. Each task takes one period from all these files, so it has every copy
-of a reading, and compares them with the table's rows of that period.
+of a reading, and compares them with the table's rows of that period. `overlap` then finds the
+readings that another collector has supplied with other times.
 
 With coarse times, a value can change and return within one time, as in ON, OFF, ON. The table then
 gets the value as often as any one file has it, and `_offset` numbers the readings after the first.
 """
 
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -20,16 +21,23 @@ import pyarrow.parquet as pq
 from orderwire.base.tabular.locations import Location, open_output
 from orderwire.pipeline.decoding.formats.tags.columns import METADATA, SORT_ORDER, STORED
 from orderwire.pipeline.decoding.kinds import TIME
+from orderwire.pipeline.ingestion.history import comparison
+from orderwire.pipeline.ingestion.history.comparison import distinct
+from orderwire.pipeline.ingestion.history.overlap import NEARBY_US, LiveTopic, Verdict
+from orderwire.pipeline.ingestion.history.series import RECORD_TIME
 from orderwire.pipeline.log.arrays import numbered
 from orderwire.pipeline.spark.sizes import groups_of
 from orderwire.pipeline.storage.parts import PartWriter, dataset
 
 READINGS = pa.schema(column for column in STORED if column.name not in METADATA.names)
+_ROWS = READINGS.append(STORED.field(RECORD_TIME))
+_WAITING = pa.schema([*_ROWS, ("origin", pa.int64()), ("is_committed", pa.bool_())])
 PERIOD_BYTES = 24 << 20
 """The readings of one task, and the stored rows that it compares with them at a time."""
 _GROUP_BYTES = 256 << 10
 """The size of a waiting file's row groups. A task reads only those of its period."""
 _SAMPLE_BYTES = 16 << 10
+_US_PER_MS = 1_000
 _EXACT_MAX = float(2**53)
 _PLACE = list(SORT_ORDER)
 _IDENTITY = [*_PLACE, "number", "text", "bytes"]
@@ -45,6 +53,7 @@ class WaitingFile(NamedTuple):
     size_bytes: int
     times_us: np.ndarray
     """The times of evenly spaced rows, including the first and the last."""
+    topics: list[str]
     is_committed: bool = False
     """Whether they only show which values have preceded the following lines."""
 
@@ -61,6 +70,19 @@ class ImportPeriod(NamedTuple):
     waiting: list[WaitingFile]
     """In the order of their lines."""
     stored: Sequence[str] = ()
+    recording: Mapping[str, LiveTopic] = {}
+
+    def with_waiting(self, files: Sequence[WaitingFile]) -> "ImportPeriod":
+        """Give it those of the files that may have readings in the `widened` period."""
+        first_us, last_us, *_ = self.widened()
+        own = [it for it in files if it.times_us[0] <= last_us and first_us <= it.times_us[-1]]
+        return self._replace(waiting=own)
+
+    def widened(self) -> "ImportPeriod":
+        """Include the readings and rows that decide whether one of its own has a partner."""
+        outages = (at for _, times in self.recording.values() for it in times.outages for at in it)
+        times_us = [self.first_us, self.last_us, *outages]
+        return self._replace(first_us=min(times_us) - NEARBY_US, last_us=max(times_us) + NEARBY_US)
 
 
 class Matched(NamedTuple):
@@ -74,6 +96,11 @@ class Matched(NamedTuple):
     """The new rows that share their topic, tag and time with another value."""
     example: str = ""
     """The tag, topic and time of one of those rows."""
+    verdicts: Mapping[Verdict, int] = {}
+    """The counts of the readings for which the table had no row with the same time and value."""
+    examples: Mapping[Verdict, str] = {}
+    latest_us: int = 0
+    """The time of the latest new row."""
 
 
 def write_waiting(readings: pa.Table, folder: Location, origin: Location) -> WaitingFile:
@@ -87,7 +114,8 @@ def write_waiting(readings: pa.Table, folder: Location, origin: Location) -> Wai
         pq.write_table(readings, output, group_rows, write_statistics=[TIME.name])
     sampled = np.linspace(0, rows - 1, 2 + size // _SAMPLE_BYTES).astype(int)
     times_us = readings[TIME.name].cast(pa.int64()).to_numpy()[sampled]
-    return WaitingFile(str(path), str(origin), rows, size, times_us)
+    topics = readings["topic"].unique().to_pylist()
+    return WaitingFile(str(path), str(origin), rows, size, times_us, topics)
 
 
 def periods_of(files: Sequence[WaitingFile]) -> Iterator[ImportPeriod]:
@@ -99,26 +127,41 @@ def periods_of(files: Sequence[WaitingFile]) -> Iterator[ImportPeriod]:
     shares = np.cumsum(weights[order]) // PERIOD_BYTES
     starts = np.unique(times[order][np.diff(shares, prepend=-1) > 0]).tolist()
     for start, end in zip(starts, [*starts[1:], int(times.max()) + 1], strict=True):
-        own = [each for each in files if each.times_us[0] < end and start <= each.times_us[-1]]
-        yield ImportPeriod(start, end - 1, own)
+        yield ImportPeriod(start, end - 1, []).with_waiting(files)
 
 
 def write_new(folder: Location, horizon_us: int, period: ImportPeriod) -> Matched:
     """Write the readings of a period that the table lacks, each once."""
-    rows, ranks = _new_rows(period)
-    if not len(rows):
+    readings = _without_repeats(_waiting_rows(period))
+    missing, stored_at_place = _missing(period, readings)
+    if not len(missing):
         return Matched({})
+    verdicts = _verdicts(period, readings)[missing]
+    found = {each: at for each in Verdict if len(at := missing[verdicts == each])}
+    report = Matched(
+        {},
+        verdicts={each: len(at) for each, at in found.items()},
+        examples={each: _place_of(readings, at[0]) for each, at in found.items()},
+    )
+    is_new = np.isin(verdicts, (Verdict.NEW, Verdict.NEW_SERIES))
+    if not is_new.any():
+        return report
+    rows = readings.take(missing[is_new])
+    places = np.cumsum(_changes(rows.select(_PLACE)))
+    ranks = stored_at_place[is_new] + _ranks(place=places)
     is_conflict = ranks > 0
-    example = ""
-    if is_conflict.any():
-        topic, tag, time = (rows[name][int(is_conflict.argmax())].as_py() for name in _PLACE)
-        example = f"tag {tag!r} of topic {topic!r} at {time.isoformat()}"
     writer = PartWriter(folder, compact=True)
     metadata = {column.name: pa.nulls(len(rows), column.type) for column in METADATA}
     metadata["_offset"] = pa.array(ranks, mask=~is_conflict)
     writer.write(pa.table([*rows.select(READINGS.names).columns, *metadata.values()], STORED))
-    expired = np.count_nonzero(rows[TIME.name].cast(pa.int64()).to_numpy() < horizon_us)
-    return Matched(writer.close(), int(expired), int(is_conflict.sum()), example)
+    times_us = rows[TIME.name].cast(pa.int64()).to_numpy()
+    return report._replace(
+        files=writer.close(),
+        expired=int(np.count_nonzero(times_us < horizon_us)),
+        conflicts=int(is_conflict.sum()),
+        example=_place_of(rows, is_conflict.argmax()),
+        latest_us=int(times_us.max()),
+    )
 
 
 def is_mostly_stored(period: ImportPeriod) -> bool:
@@ -127,20 +170,42 @@ def is_mostly_stored(period: ImportPeriod) -> bool:
     A few may match by chance.
     """
     keys = [*_IDENTITY, "quality"]
-    wanted = _distinct(_identities(_waiting_rows(period)), keys)
-    counts = sum(_counts(wanted, stored, keys) for stored in _stored_rows(period, wanted))
+    wanted = distinct(_identities(_waiting_rows(period)), keys)
+    rows = _stored_rows(period.stored, _within(period), wanted)
+    counts = sum(_counts(wanted, stored, keys) for stored in rows)
     return bool(2 * np.count_nonzero(counts) >= len(wanted))
 
 
-def _new_rows(period: ImportPeriod) -> tuple[pa.Table, np.ndarray]:
-    """Return the missing readings in order, and how many of the same time precede each."""
-    readings = _without_repeats(_waiting_rows(period))
-    wanted = _distinct(_identities(readings), _IDENTITY)
+def _place_of(rows: pa.Table, index: np.integer) -> str:
+    topic, tag, time = (rows[name][int(index)].as_py() for name in _PLACE)
+    return f"tag {tag!r} of topic {topic!r} at {time.isoformat()}"
+
+
+def _verdicts(period: ImportPeriod, readings: pa.Table) -> np.ndarray:
+    """Return the `Verdict` of each of a period's readings."""
+    has_account = any(times.covered or times.expected for _, times in period.recording.values())
+    if not (period.stored or has_account) and len({each.origin for each in period.waiting}) == 1:
+        return np.full(len(readings), Verdict.NEW)
+    wide = period.widened()
+    outside = ~_within(period) & pc.field("topic").isin(readings["topic"].unique())
+    both = pa.concat_tables([readings, _without_repeats(_waiting_rows(wide, outside))])
+    first_ms, last_ms = wide.first_us // _US_PER_MS, wide.last_us // _US_PER_MS
+    has_arrived = (pc.field(RECORD_TIME) >= first_ms) & (pc.field(RECORD_TIME) <= last_ms)
+    stored = _stored_rows(period.stored, _within(wide) | has_arrived, both)
+    origins = both["origin"].to_numpy()
+    return comparison.verdicts(_identities(both), origins, stored, period.recording)[
+        : len(readings)
+    ]
+
+
+def _missing(period: ImportPeriod, readings: pa.Table) -> tuple[np.ndarray, np.ndarray]:
+    """Return the indexes of the readings without an equal row, and the rows at each one's time."""
+    wanted = distinct(_identities(readings), _IDENTITY)
     starts_place = _changes(readings.select(_PLACE))
     places = readings.select(_PLACE).filter(starts_place)
     same_value = np.zeros(len(wanted), int)
     same_place = np.zeros(len(places), int)
-    for stored in _stored_rows(period, wanted):
+    for stored in _stored_rows(period.stored, _within(period), wanted):
         same_value += _counts(wanted, stored, _IDENTITY)
         same_place += _counts(places, stored, _PLACE)
 
@@ -150,8 +215,7 @@ def _new_rows(period: ImportPeriod) -> tuple[pa.Table, np.ndarray]:
     _, first = np.unique(identities * len(rows) + occurrences, return_index=True)
     kept = np.sort(rows[first[occurrences[first] >= same_value[identities[first]]]])
     kept = kept[~readings["is_committed"].to_numpy()[kept]]
-    kept_places = np.cumsum(starts_place)[kept] - 1
-    return readings.take(kept), same_place[kept_places] + _ranks(place=kept_places)
+    return kept, same_place[np.cumsum(starts_place)[kept] - 1]
 
 
 def _without_repeats(readings: pa.Table) -> pa.Table:
@@ -175,11 +239,11 @@ def _ranks(**columns: np.ndarray) -> np.ndarray:
     return numbers
 
 
-def _counts(distinct: pa.Table, stored: pa.Table, keys: Sequence[str]) -> np.ndarray:
-    """Return for each row of `distinct` the number of stored rows that match it."""
-    wanted = numbered(distinct.select(keys))
+def _counts(keyed: pa.Table, stored: pa.Table, keys: Sequence[str]) -> np.ndarray:
+    """Return for each row of `keyed` the number of stored rows that match it."""
+    wanted = numbered(keyed.select(keys))
     matches = wanted.join(stored.select(keys), keys, join_type="inner", use_threads=False)
-    return np.bincount(matches["row"].to_numpy(), minlength=len(distinct))
+    return np.bincount(matches["row"].to_numpy(), minlength=len(keyed))
 
 
 def _within(period: ImportPeriod) -> pc.Expression:
@@ -187,50 +251,48 @@ def _within(period: ImportPeriod) -> pc.Expression:
     return (pc.field(TIME.name) >= first) & (pc.field(TIME.name) <= last)
 
 
-def _waiting_rows(period: ImportPeriod) -> pa.Table:
+def _waiting_rows(period: ImportPeriod, condition: pc.Expression | None = None) -> pa.Table:
     """Return a period's readings, with `is_committed` and a number for their `origin`."""
-    numbers = {file.origin: number for number, file in enumerate(period.waiting)}
+    origins = dict.fromkeys(file.origin for file in period.waiting)
+    numbers = {origin: number for number, origin in enumerate(origins)}
+    wanted = _within(period) if condition is None else _within(period) & condition
     batches = []
     for file in period.waiting:
-        for batch in _scan([file.path], _within(period)):
+        for batch in _scan([file.path], wanted):
             rows = batch.append_column("origin", pa.repeat(numbers[file.origin], len(batch)))
             flags = pa.repeat(file.is_committed, len(batch))
             batches.append(rows.append_column("is_committed", flags))
-    return pa.Table.from_batches(batches).combine_chunks()
+    return pa.Table.from_batches(batches, _WAITING).combine_chunks()
 
 
-def _stored_rows(period: ImportPeriod, wanted: pa.Table) -> Iterator[pa.Table]:
+def _stored_rows(
+    files: Sequence[str], condition: pc.Expression, wanted: pa.Table
+) -> Iterator[pa.Table]:
     """Yield the identities of the table's rows that have the wanted topics and tags."""
-    condition = _within(period)
     for name in ("topic", "tag"):
         condition &= pc.field(name).isin(wanted[name].unique())
-    groups = groups_of(_scan(period.stored, condition), lambda batch: batch.nbytes, PERIOD_BYTES)
+    groups = groups_of(_scan(files, condition), lambda batch: batch.nbytes, PERIOD_BYTES)
     return map(_identities, map(pa.Table.from_batches, groups))
 
 
 def _scan(files: Sequence[str], condition: pc.Expression) -> Iterator[pa.RecordBatch]:
     """Read one row group at a time, because a scanner reads ahead without a limit in bytes."""
-    for file in dataset(files, READINGS).get_fragments() if files else ():
+    for file in dataset(files, _ROWS).get_fragments() if files else ():
         # Arrow cannot compare the statistics of the string views that delta-rs writes.
         early = None if pa.string_view() in file.physical_schema.types else condition
-        for group in file.split_by_row_group(early, READINGS):
-            rows = group.to_table(READINGS, filter=early, use_threads=False)
+        for group in file.split_by_row_group(early, _ROWS):
+            rows = group.to_table(_ROWS, filter=early, use_threads=False)
             rows = rows.filter(condition) if early is None else rows
             yield from filter(len, rows.to_batches())
 
 
-def _distinct(identities: pa.Table, keys: Sequence[str]) -> pa.Table:
-    """Return each identity once, with the ascending indexes of its rows in `row_list`."""
-    groups = numbered(identities).group_by(keys, use_threads=False)
-    return groups.aggregate([("row", "list")]).combine_chunks()
-
-
 def _identities(rows: pa.Table) -> pa.Table:
-    """Return the columns by which readings are compared, and their quality.
+    """Return the columns by which readings are compared, their quality and their record time.
 
     The spelling of a number does not count, and no value is null, which a join would skip.
     """
     number = rows["number"].fill_null(float("inf"))
     text = pc.if_else(pc.less(pc.abs(number), _EXACT_MAX), "", rows["text"].fill_null(""))
     values = [number, text, rows["bytes"].fill_null(b""), rows["quality"].fill_null("")]
-    return pa.table([*rows.select(_PLACE).columns, *values], [*_IDENTITY, "quality"])
+    columns = [*rows.select(_PLACE).columns, *values, rows[RECORD_TIME]]
+    return pa.table(columns, [*_IDENTITY, "quality", RECORD_TIME])

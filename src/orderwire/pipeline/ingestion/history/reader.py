@@ -52,6 +52,8 @@ class EntryReader(ABC):
     dialect: Dialect
     file_stem: str
     now_us: int
+    default_zone: str = ""
+    """Applies if neither the options nor the table have a zone."""
     warnings: list[LineError] = field(default_factory=list)
     """The caller takes them after each entry."""
 
@@ -69,10 +71,11 @@ class EntryReader(ABC):
     def read(self, context: EntryContext, text: str) -> list[Row]:
         """Return the readings of an entry."""
 
-    def _times_for(self, topic: str) -> Callable[..., int]:
+    def _times_for(self, topic: str, is_in_utc: bool = False) -> Callable[..., int]:
         """Return `TimeReader.read` for the zone of a topic."""
         given = zone_of(self.options.topic_zones, topic_name(topic)) or self.options.time_zone
-        return self._times_in(given, self.settings.zone_for(topic))
+        table_zone = self.settings.zone_for(topic) or self.default_zone
+        return self._times_in(given or ("Z" if is_in_utc else ""), table_zone)
 
     def _new_times(self, given_zone: str, table_zone: str) -> Callable[..., int]:
         options = replace(self.options, time_zone=given_zone)

@@ -45,7 +45,8 @@ class RowReader(EntryReader):
             return own or of_series.get(name, "")
 
         topic = self.topic_of(named, text(columns.topic), text(columns.device))
-        time_us = self.times_for(topic)(_time_text([text(at) for at in columns.time]))
+        time_of = self.times_for(topic, columns.is_in_utc)
+        time_us = time_of(_time_text([text(at) for at in columns.time]))
         if columns.payload is not None:
             is_replayed = named("retain").lower() in ("1", "true")
             payload = text(columns.payload).encode(errors="surrogatepass")

@@ -1,6 +1,7 @@
 """The times in files. Unlike a message, a line has no other time to fall back on."""
 
 import re
+from typing import Self
 
 from orderwire.base.timestamps import (
     EVIDENT,
@@ -29,6 +30,19 @@ _UNREADABLE = (
     "the time {} cannot be read; write it like 2026-10-24 08:15:00+02:00, or name the right "
     "field with --time-field"
 )
+_NO_ZONE = "the time {} has no zone; pass one, such as --time-zone Europe/Berlin or --time-zone UTC"
+
+
+class RepeatedTime(int):
+    """The first occurrence of a local time that a change of the clocks has repeated."""
+
+    second_us: int
+
+    def __new__(cls, first_us: int, second_us: int) -> Self:
+        """Take both occurrences."""
+        time = super().__new__(cls, first_us)
+        time.second_us = second_us
+        return time
 
 
 def has_date(text: str) -> bool:
@@ -46,9 +60,10 @@ class TimeReader:
         self._options = options
         self._latest_us = now_us + _DAY_US
         self._warnings = warnings
-        self._zone = table_zone or "Z"
-        assumed = "UTC" if self._zone == "Z" else f"the table's zone, {self._zone}"
-        self._zone_warning = f"the time {{}} was read in {assumed}; --time-zone names another zone"
+        self._table_zone = table_zone
+        self._zone_warning = (
+            f"the time {{}} was read in the table's zone, {table_zone}; --time-zone names another"
+        )
 
     def read(self, text: str, unit: str = "") -> int:
         """Read a date with an optional time of day, or a number since 1970."""
@@ -88,9 +103,10 @@ class TimeReader:
         try:
             moment = parse_moment(text, self._options.time_zone, order)
             if moment.value.tzinfo is None:
+                if not self._table_zone:
+                    raise LineError(_NO_ZONE, text)
                 self._warnings.append(LineError(self._zone_warning, text))
-                if self._zone != "Z":
-                    moment = parse_moment(text, self._zone, order)
+                moment = parse_moment(text, self._table_zone, order)
         except AmbiguousDateError:
             raise LineError(
                 "the date in {} is ambiguous; pass --date-order dmy, mdy or ymd", text
@@ -99,10 +115,12 @@ class TimeReader:
             raise LineError("the date in {} has no such month; check --date-order", text) from None
         except ValueError:
             raise LineError(_UNREADABLE, text) from None
+        if moment.repeats_after:
+            return RepeatedTime(unix_us(moment.value), unix_us(moment.value + moment.repeats_after))
         if moment.is_ambiguous:
             raise LineError(
-                "a change of the clocks has repeated or skipped the time {}; append its offset, "
-                "such as +02:00. For a clock without summer time, pass an offset as --time-zone",
+                "a change of the clocks has skipped the time {}; append its offset, such as "
+                "+02:00. For a clock without summer time, pass an offset as --time-zone",
                 text,
             )
         return unix_us(moment.value)
