@@ -238,7 +238,7 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
         site.publish(reference[len(reference) // 3 :])
         published = Batch(reference, start, datetime.now(UTC))
         site.mosquitto.publish("plant/boiler", lines=['{"celsius": 95}'])
-        wait(up, lambda: has_topics(lake, kept | {each.topic for each in reference}))
+        wait(up, lambda: has_topics(lake, kept | {each.stored_topic for each in reference}))
         wait(up, lambda: has_added(ports["9100"], Lake(lake).rows("plant") + 1))  # one has expired
         rows = stored_rows(site)
         faults = row_faults([published], [each for each in rows if each.topic not in kept], [])

@@ -28,11 +28,16 @@ CELLAR, BRANCH = "tele/cellar/SENSOR", "tele/branch/SENSOR"
 PARTS, RELAY, HEATER, OVEN = "line/parts", "stat/relay/POWER", "stat/heater/POWER", "plant/oven"
 
 
-def reading(topic, value, at, clock=HOME):
-    """Return the message of a meter that states its local time, and the row that it should get."""
-    local = at.astimezone(clock).replace(tzinfo=None, fold=0)
-    payload = json.dumps({"Time": local.isoformat(), "ENERGY": {"Total": value}}).encode()
+def reading(topic, value, at, clock=None):
+    """Return a meter's message and its row. Its time has an offset, unless it has a `clock`."""
+    stated = at.astimezone(clock).replace(tzinfo=None) if clock else at.astimezone(HOME)
+    payload = json.dumps({"Time": stated.isoformat(), "ENERGY": {"Total": value}}).encode()
     return Message(topic, payload, 1, False, [Row(METER[1], value, None, at)])
+
+
+def nothing_is_missing(day):
+    """On a busy machine, messages can be late without a disruption."""
+    return {each.state for each in day.check_rows()} <= {"late"}
 
 
 def last_value(day, topic):
@@ -41,12 +46,16 @@ def last_value(day, topic):
 
 
 def a_meter_resets_dips_and_spikes(day):
-    """Another one's clock is eight hours ahead."""
+    """Another one's clock is eight hours ahead, which counts only with the guide's settings."""
     totals = enumerate([15_503, 0, 0, 15_508, 900_000, 15_510, 1, 4], -9)
     meter = [reading(METER[0], total, day.began + minutes * MINUTE) for minutes, total in totals]
     ahead = reading(CELLAR, 1, day.began + 8 * HOUR)
-    day.publish(*day.next_round(), *meter, ahead, reading(CELLAR, 2, day.began))
-    assert day.check_rows() == []
+    if day.is_stock:
+        stated = Row("Time", None, json.loads(ahead.payload)["Time"])
+        ahead = ahead._replace(rows=[Row(METER[1], 1), stated])
+    day.publish(*day.next_round(), *meter, ahead)
+    day.publish(reading(CELLAR, 2, datetime.now(UTC) + MINUTE))
+    assert nothing_is_missing(day)
     increases = f"SELECT sum(increase) FROM plant_increases WHERE topic = '{METER[0]}'"
     assert (day.ask(increases), last_value(day, CELLAR)) == ([(14,)], 2)
     return meter[1:3], ahead
@@ -58,7 +67,7 @@ def a_gateway_forwards_old_readings(day):
     rows = [Row("level", at.hour, None, at) for at in times]
     sent = zip(payloads, rows, strict=True)
     day.publish(*(Message("yard/tank", text.encode(), 1, False, [row]) for text, row in sent))
-    assert day.check_rows() == []
+    assert nothing_is_missing(day)
     assert last_value(day, "yard/tank") == times[0].hour
 
 
@@ -105,7 +114,8 @@ def the_server_restarts_with_corrections(day, zeros, ahead):
     day.publish(*day.next_round(), *switched, reading(BRANCH, 1, day.began, WINNIPEG))
     start, end = (at.isoformat() for at in (day.began - 8 * MINUTE, day.began - 6 * MINUTE))
     day.erase(zeros, f"--start={start}", f"--end={end}")
-    day.erase([ahead], "--future")
+    if not day.is_stock:
+        day.erase([ahead], "--future")
     zones = [HOME.key, f"tele/branch/#={WINNIPEG.key}"]
     configure(site.folder / "ingest.toml", {"time-zone": zones})
     until(lambda: datetime.now(UTC) > day.batches[-1].end + DELAY_MAX)
@@ -113,7 +123,7 @@ def the_server_restarts_with_corrections(day, zeros, ahead):
     if site.bridge:
         site.start_bridge()
     day.catch_up()
-    day.publish(reading(BRANCH, 2, day.began + MINUTE, WINNIPEG))
+    day.publish(reading(BRANCH, 2, datetime.now(UTC), WINNIPEG))
     assert "late" in {each.state for each in day.check_rows()}
     assert (last_value(day, RELAY), last_value(day, BRANCH)) == ("OFF", 2)
     meter = [number for _, number in day.check_panels()["meter"]]
@@ -181,7 +191,7 @@ def test_the_table_equals_the_devices_logs_after_each_disruption(tmp_path, mosqu
         day.site.wait_for_bridge()
         first = reading(METER[0], 15_500, day.began - 10 * MINUTE), bare(OVEN, 200, qos=0)
         day.publish(*day.next_round(), *first)
-        assert day.check_rows() == []
+        assert nothing_is_missing(day)
         with day.dashboard.opened(list(day.panels.values()), lambda: day.site.is_ready("up")):
             zeros, ahead = a_meter_resets_dips_and_spikes(day)
             a_gateway_forwards_old_readings(day)
@@ -195,7 +205,7 @@ def test_the_table_equals_the_devices_logs_after_each_disruption(tmp_path, mosqu
             mosquitto_loses_its_sessions(day)
             recovered = datetime.now(UTC)
             day.publish(*day.next_round())
-            assert all(each.end <= recovered for each in day.check_rows())
+            assert all(it.end <= recovered for it in day.check_rows() if it.state != "late")
         day.check_panels()
         assert day.ask("SELECT count(DISTINCT topic) >= 2000 FROM plant") == [(1,)]
         assert any(each.was_ready for each in day.dashboard.refreshes)

@@ -6,6 +6,7 @@ Each reading is one row, with its time and its device. Only these departures are
 - A row without a time of its own is over `DELAY_MAX` late. It is then `queued` or bad, and a `late`
   gap covers its publication.
 - A retained value is `replayed`, and a `lost`, `unknown` or `late` gap covers its publication.
+  Its record cannot confirm a local time, which then stays a row of the tag `Time`.
 - A row is `maybe_repeated`, and a `duplicate` gap covers its arrival.
 - A row is `ambiguous_time`, and at most an hour off.
 """
@@ -111,7 +112,8 @@ def _is_row_of(stored, meant, batch, gaps):
     """Compare the time and the quality of a row and a reading that have the same value."""
     at, quality = stored.row.time, stored.row.quality
     if quality == "replayed" and meant.quality is None:
-        return at == meant.time and _is_listed(gaps, (*_MISSING, "late"), batch.start, batch.end)
+        is_listed = _is_listed(gaps, (*_MISSING, "late"), batch.start, batch.end)
+        return is_listed and at in (meant.time, None)
     if at is None:
         return False
     if meant.time:
@@ -136,7 +138,8 @@ def row_faults(batches, stored, gaps):
     for batch in batches:
         for message in batch.messages:
             for row in message.rows:
-                waiting[_value(message.topic, row)].append((message.topic, row, batch))
+                topic = message.stored_topic
+                waiting[_value(topic, row)].append((topic, row, batch))
     wrong, doubtful = [], []
     for each in stored:
         value = _value(each.topic, each.row)
@@ -146,11 +149,10 @@ def row_faults(batches, stored, gaps):
             continue
         readings = waiting.get(value, [])
         fitting = [it for it in readings if _is_row_of(each, *it[1:], gaps)]
-        if not fitting:
+        if fitting:  # of equal readings, the one in a gap is more likely to be the missing one
+            readings.remove(min(fitting, key=lambda it: _may_be_missing(it[2], gaps)))
+        elif (each.row.tag, each.row.quality) != ("Time", "replayed"):
             wrong.append(each)
-            continue
-        # Of equal readings, the one in a gap is more likely to be the missing one.
-        readings.remove(min(fitting, key=lambda it: _may_be_missing(it[2], gaps)))
     for each in doubtful:
         del waiting[_value(each.topic, each.row)][:1]
     left = (reading for readings in waiting.values() for reading in readings)

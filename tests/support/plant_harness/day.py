@@ -17,10 +17,10 @@ from plant_harness.checker import (
     row_faults,
     stored_rows,
 )
-from plant_harness.dashboard import METER, Dashboard, charted_series, mixed_panels
+from plant_harness.dashboard import METER, Dashboard, charted_series, copy_views, mixed_panels
 from plant_harness.site import Site, until, wait
 
-ROUNDS, PERIOD_S = 8, 200
+ROUNDS = 6
 _MARKER = "plant/batches"
 
 
@@ -41,14 +41,16 @@ class Day:
         )
         self.began = datetime.now(UTC).replace(microsecond=0)
         self.batches = []
-        self._rounds = in_rounds(rounds=ROUNDS, period_s=PERIOD_S)
+        self._rounds = iter(range(ROUNDS))
         end_s = int(time.time()) + 3_600
-        self.panels = mixed_panels(charted_series(self._rounds), end_s)
+        self.panels = mixed_panels(charted_series(in_rounds(rounds=ROUNDS)), end_s)
         self.dashboard = Dashboard(stack, self.site.connect)
         self._mysql = stack.enter_context(stack.enter_context(running_mysql()).connect())
 
     def next_round(self):
-        return self._rounds.pop(0)
+        """Return the devices' next messages, with the present time on their clocks."""
+        now = datetime.now(UTC).replace(microsecond=0)
+        return in_rounds(rounds=ROUNDS, start=now, period_s=0)[next(self._rounds)]
 
     def publish(self, *messages):
         start = datetime.now(UTC)
@@ -85,6 +87,7 @@ class Day:
     def check_panels(self):
         """Compare the dashboard with MySQL's. Return the panels' rows by their titles."""
         copy_table(self._mysql, "plant", self.site.lake / "plant")
+        copy_views(self.ask, self._mysql)
         answers = dict(zip(self.panels, self.dashboard.refresh(self.panels.values()), strict=True))
         for title, statement in self.panels.items():
             expected = fetch(self._mysql, statement)

@@ -59,8 +59,7 @@ def use_state_directories(folder):
 
 def init_plant(folder, url, follows_guide=True):
     """Set up a plant in Berlin."""
-    orderwire("init", "plant", folder, "--url", url)
-    configure(folder / "ingest.toml", {"time-zone": ["Europe/Berlin"]})
+    orderwire("init", "plant", folder, "--url", url, "--time-zone", "Europe/Berlin")
     if follows_guide:
         follow_guide(PLANT_GUIDE, folder / "bridge.toml")
         follow_guide(PLANT_GUIDE, folder / "ingest.toml")
