@@ -13,14 +13,13 @@ These queries name no tag, and cover the whole table:
 
 newest     the ten newest readings
 topics     the distinct topics, as for a dashboard's variable
-last       each tag's last value, by the guide's recipe
+last       each tag's last value, from the view plant_last
 
 `first` is the first query of a new service. Five more warm it up, and the others are medians.
 The maxima show what a query takes before the service has summarised the files.
 """
 
 import json
-import re
 import statistics
 import subprocess
 import sys
@@ -59,7 +58,6 @@ LAST_VALUES = (
     "max(struct(_time, _offset, number, text, quality)) AS latest FROM plant GROUP BY topic, tag) "
     "ORDER BY topic, tag"
 )
-GUIDE = Path(__file__).parents[1] / "docs/guides/readings.md"
 AS_DUCKDB = {
     "max(struct(": "arg_max(struct_pack(",
     "quality))": "quality), _time)",
@@ -109,8 +107,7 @@ def commit(lake: Lake) -> None:
 
 def in_mysql(query: str) -> str:
     if query == LAST_VALUES:
-        recipe = re.search(r"last value\s+```sql\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1]
-        query = f"SELECT unix_micros(_time), number FROM ({recipe}) AS t ORDER BY topic, tag"
+        query = "SELECT unix_micros(_time), number FROM plant_last ORDER BY topic, tag"
     return query.replace("unix_micros(_time)", "CAST(UNIX_TIMESTAMP(_time) * 1000000 AS SIGNED)")
 
 

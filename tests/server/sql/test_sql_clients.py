@@ -17,6 +17,7 @@ from lake_harness.go_mysql import go_client
 from lake_harness.sql_service import fetch, refusal, serving
 from maven import jdbc_jars
 from snippets import ROOT, section, snippets
+from web_harness.lakes import tag_rows
 
 from orderwire.net.renewal import TlsFiles
 from orderwire.server.console.logins import Logins
@@ -259,9 +260,14 @@ def test_pandas_in_a_time_zone(client):
 
 
 @pytest.mark.filterwarnings("ignore:pandas only supports SQLAlchemy")
-def test_the_examples_of_the_guide(service, authority, client):
+def test_the_examples_of_the_guide(service, authority, client, store):
+    numbers = [(0, 1), (1, 0, "BadSensorFailure"), (4, 2), (60, 4)]
+    rows = tag_rows(
+        [((START_S + 60 * at) * 1_000, "plant/boiler", "celsius", *it) for at, *it in numbers]
+    )
+    store("tags", **{name: rows[name] for name in rows.column_names})
     [panel], [program] = (snippets(section("docs/guides/sql.md", h)) for h in ("Grafana", "pandas"))
-    query = panel.code.replace("$__timeFilter(_time)", TIME_FILTER)
+    query = panel.code.replace("$__timeFilter(_time)", TIME_FILTER).replace("plant_", "tags_")
     query = query.replace("$__timeGroupAlias(_time, '5m')", TIME_GROUP)
     assert fetch(client, query) == [(START_S, 1.5), (START_S + 3_600, 4.0)]
     names = {"login": {"user": "ana", "password": "secret", "ssl": {"ca": authority.ca}}}

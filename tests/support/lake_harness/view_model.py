@@ -129,7 +129,7 @@ class GeneratedPlant:
                 value, has_wrapped = (value + step) % limit, value + step >= limit
                 report(value, step, "rollover" if has_wrapped else None)
             faults = ["dip", "spike", "bad", "jitter", "reset", "partial", "idle"]
-            fault = choose(faults) if 200 < value and not limit - 200 < value else "idle"
+            fault = choose(faults) if 200 < value <= limit - 200 else "idle"
             if fault in ("dip", "spike", "idle"):
                 wrong = {"dip": 0, "spike": value + 5_000, "idle": value}[fault]
                 for again in range(choose([1, 2, 9])):

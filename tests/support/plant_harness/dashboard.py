@@ -7,9 +7,13 @@ from datetime import UTC, datetime
 from itertools import zip_longest
 from typing import NamedTuple
 
+import pyarrow as pa
 import pymysql
 from lake_harness.sql_service import fetch
+from mysql_harness.server import copy_table
 from snippets import section, snippets
+
+from orderwire.pipeline.views.catalog import VIEWS
 
 PANELS, DAY_S, INTERVAL_S = 40, 86_400, 300
 REFRESH_S = 2
@@ -38,16 +42,16 @@ def _time_filter(end_s):
     return f"_time BETWEEN FROM_UNIXTIME({end_s - DAY_S}) AND FROM_UNIXTIME({end_s})"
 
 
-def _recipe(heading):
+def _guides_query(heading):
     (block,) = snippets(section("docs/guides/readings.md", heading))
     return block.code
 
 
-def means(series, end_s):
+def means(series, end_s, source="plant"):
     """Return the panel of the guide to SQL clients, for the day before `end_s`."""
     topic, tag = map(pymysql.converters.escape_string, series)
     return (
-        f"SELECT {_TIME_GROUP}, avg(number) AS mean FROM plant WHERE topic = '{topic}' "
+        f"SELECT {_TIME_GROUP}, avg(number) AS mean FROM {source} WHERE topic = '{topic}' "
         f"AND tag = '{tag}' AND {_time_filter(end_s)} GROUP BY 1 ORDER BY 1"
     )
 
@@ -56,10 +60,11 @@ def mixed_panels(series, end_s):
     """Return panels by their titles: a few of other kinds, and the means of these series."""
     within = _time_filter(end_s)
     first, last = (str(datetime.fromtimestamp(at, UTC).date()) for at in (end_s - DAY_S, end_s))
-    energy = _recipe("A day's energy from a counter")
+    energy = _guides_query("A day's energy from a counter")
     panels = {
-        "last values": _recipe("Each tag's last value"),
+        "last values": _guides_query("Each tag's last value"),
         "energy": energy.replace("2026-10-23", first).replace("2026-10-27", last),
+        "usable": means(METER, end_s, "plant_readings"),
         "topics": f"SELECT DISTINCT topic FROM plant WHERE {within} ORDER BY 1",
         "meter": f"SELECT _time AS time, number FROM plant WHERE topic = '{METER[0]}' "
         f"AND tag = '{METER[1]}' AND {within} ORDER BY _time, _offset",
@@ -73,6 +78,15 @@ def mixed_panels(series, end_s):
         f"AND {within} GROUP BY tag, quality ORDER BY tag, quality",
     }
     return panels | {" ".join(each): means(each, end_s) for each in series[: PANELS - len(panels)]}
+
+
+def copy_views(ask, mysql):
+    """Give MySQL the rows that `mixed_panels` need of the views. `ask` queries the SQL port."""
+    of_meter = f"WHERE topic = '{METER[0]}'"
+    for kind, where in {"last": "", "readings": of_meter, "increases": of_meter}.items():
+        rows = ask(f"SELECT * FROM plant_{kind} {where}")
+        named = [dict(zip(VIEWS[kind].names, row, strict=True)) for row in rows]
+        copy_table(mysql, f"plant_{kind}", pa.Table.from_pylist(named, VIEWS[kind]))
 
 
 class Refresh(NamedTuple):

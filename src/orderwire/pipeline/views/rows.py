@@ -143,7 +143,8 @@ class TagRows:
             rows = self.reading.select(Scan(self.table, sorted(read), keys=[TIME]), files)
             return (
                 f"SELECT {instant} AS instant, epoch_us({instant}) AS micros, "
-                f"{', '.join(selected)} FROM ({rows}) WHERE {time} {condition} AND {names.condition()}"
+                f"{', '.join(selected)} FROM ({rows}) "
+                f"WHERE {time} {condition} AND {names.condition()}"
             )
 
         selects = [select(timed, time, "IS NOT NULL")]
