@@ -1,5 +1,6 @@
 """What waits in Mosquitto's queue is marked, and what overflows it is a gap."""
 
+import os
 import subprocess
 import time
 from contextlib import nullcontext
@@ -33,6 +34,10 @@ def plant(stack, tmp_path, log):
 
 def late(report):
     return [gap for gap in report.gaps if gap.state == "late"]
+
+
+def has_gap(source):
+    return any(each.reason == "server_queue" for each in source.runs[0].drops())
 
 
 def catch_up(site):
@@ -104,10 +109,11 @@ def test_an_overflow_is_a_gap_although_no_message_follows(plant, qos, change, st
     with suspended(site.bridge.process.pid):
         site.server.publish("a/n", "-q", qos, lines=["1" if qos else LARGE] * 6_000)
         site.publish([])
+    resumed_ns = time.time_ns()
     site.receive(100)
-    if not stops_at_once:
-        (run,) = catch_up(site).runs
-        assert "server_queue" in {each.reason for each in run.drops()}
+    if not stops_at_once:  # no status may cover the burst without its gap
+        source = site.source(lambda it: has_gap(it) or it.runs[0].covered_ns > resumed_ns)
+        assert has_gap(source)
     _, report = site.stop()
     assert len(site.records()) < 6_000
     gaps = [gap for gap in report.gaps if gap.state == "unknown" and gap.start_ns < sent_ns]
@@ -136,3 +142,20 @@ def test_another_clients_overflow_is_no_gap(plant):
     until(lambda: int(subprocess.check_output(command, timeout=DEADLINE_S)) >= 500)
     unknown, _ = site.stop()
     assert (unknown - {"paused"}, len(site.records())) == (set(), 1_500)
+
+
+def test_messages_that_wait_for_a_full_spool_are_marked(stack, tmp_path):
+    with BrokerProcess.start(tmp_path / "log", tied=True) as broker:
+        site = Plant(stack, tmp_path, broker.address)
+        site.start("--spool-mib=1")
+        site.publish(["first"])
+        until(site.marked)
+        with suspended(broker.pid):
+            site.publish(f"{each}.{os.urandom(2_000).hex()}" for each in range(1_500))
+            site.bridge.wait_for("are not acknowledged")
+            written = int(site.bridge.count("in"))
+        site.receive(1_501)
+        _, report = site.stop()
+        marks = [each.endswith(" queued") for each in site.marked()]
+    assert marks[written:] == [True] * (1_501 - written) != []
+    assert late(report)

@@ -6,11 +6,16 @@ from types import SimpleNamespace
 
 import pytest
 
+from orderwire.recorder.adapter import Selection
 from orderwire.recorder.mqtt import receipt_file
 from orderwire.recorder.mqtt import receipts as module
+from orderwire.recorder.mqtt.copies import INDEX_BITS
 from orderwire.recorder.mqtt.packets import MqttMessage
 from orderwire.recorder.mqtt.receipt_file import ReceiptFile
 from orderwire.recorder.mqtt.receipts import Receipts, Verdict
+from orderwire.recorder.mqtt.sessions import MqttSession
+from orderwire.recorder.mqtt.subscription import MqttSubscription
+from orderwire.recorder.report import Report
 
 VERSION_1 = Path(__file__).parents[2] / "compat/mqtt-receipts-1"
 SIGNS = {Verdict.NEW: "+", Verdict.REPEAT: "-", Verdict.UNCERTAIN: "?"}
@@ -151,3 +156,16 @@ def test_the_file_stays_small_and_keeps_the_unconfirmed_receipts(tmp_path, monke
     second = Run(tmp_path / "file", {199: False})
     assert second.reconnect("198a! 199a!") == "-+"
     second.receipts.close()
+
+
+def test_an_equal_message_of_the_new_filter_may_be_a_copy_of_the_old_filters_last_one():
+    subscription = MqttSubscription(Selection(["a/*"]), Report(), lasts=True)
+    subscription.resume(MqttSession("server", "bridge", "", ("a/**",)))
+    connection = SimpleNamespace(session_present=True)
+    current = subscription._filter_set << INDEX_BITS
+    doubted = []
+    for packet_id, identifier in enumerate([1, 1, current, current], 1):
+        message = MqttMessage(packet_id, 1, False, False, "a/b", b"ON", subscriptions=(identifier,))
+        assert not subscription.is_copy(message, connection)
+        doubted.append(subscription.doubted is message)
+    assert doubted == [False, False, True, False]

@@ -6,10 +6,11 @@ from functools import partial
 
 import pytest
 from bridge_harness.mqtt_plant import STOCK, TRUST, Plant
+from msgspec.structs import replace
 from registry_harness.sparkplug import payload
 from view_cluster import until
 
-from orderwire.recorder.mqtt.receipt_file import _FRAME, _frames
+from orderwire.recorder.mqtt.receipt_file import ReceiptFile
 from orderwire.server.broker import BrokerProcess
 from orderwire_lab.chaos.processes import suspended
 
@@ -71,21 +72,25 @@ def test_each_of_several_equal_readings_has_one_record(plant, event, changes, op
 
 @pytest.mark.parametrize("reached", ["spool", "log"])
 def test_a_kill_before_the_acknowledgement_repeats_and_loses_nothing(plant, log, tmp_path, reached):
-    options = ["--no-spool"] if reached == "log" else []
+    options = ["--mqtt-client-id=bridge", *["--no-spool"] * (reached == "log")]
     site = plant(*STOCK)
     site.start(*options)
     site.publish(["first", "second"])
-    store(site, 2)
-    site.source(lambda source: source.streams())
+    until(lambda: len(site.marked()) == 2)
     (receipts,) = tmp_path.rglob("*receipts")
     site.link.loses_acknowledgements = True
     with suspended(log.pid):
         site.publish(["ON"] * 5)
         (store if reached == "spool" else Plant.receive)(site, 7)
         site.bridge.kill()
-    if reached == "spool":  # the kill precedes the note that they are stored
-        content = receipts.read_bytes()
-        receipts.write_bytes(content[: -_FRAME.size - len([*_frames(content)][-1])])
+    if reached == "spool":  # the kill precedes each note that they are stored
+        file = ReceiptFile(receipts, "bridge")
+        snapshot, batches, _ = file.read()
+        file.replace(snapshot, batches[0], is_last=False)
+        for count, batch in enumerate(batches[1:], 2):
+            waiting = sum(len(each.places) for each in batches[:count])
+            file.append(replace(batch, waiting=waiting))
+        file.close()
     site.link.cut()
     site.link.heal()
     site.start(*options)

@@ -276,6 +276,7 @@ class MqttAdapter(Adapter):
         self._queue.use_counter(is_read=self._counter.is_open)
         if self._counter.is_open:
             self._receipts.expect_ascending_ids()
+            self._lag.tick()  # begins a span that the counter covers
 
     async def _watch(self) -> None:
         """Periodically report missing messages, and save the digests of retained values."""
