@@ -191,6 +191,13 @@ def test_other_series_and_other_names(plant, bridge):
     assert plant.load(content, topic="old/press").rows == 3
 
 
+def test_the_history_of_a_device_that_joined_later(plant, bridge):
+    bridge.receive(900_000, part(900_000))
+    bridge.ingest(1_000_000)
+    plant.load(parts_csv([100, 900_000], lambda seconds: seconds + 0.1), topic=bridge.press)
+    check_parts(plant, [100, 900_000])
+
+
 def test_a_devices_own_log_can_fill_a_time_without_a_gap(plant, bridge):
     times = range(10, 100, 10)
     for each in times[::2]:

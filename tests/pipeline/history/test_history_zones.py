@@ -1,5 +1,7 @@
 """The zones of an ingest's file apply to its topics, to its next run and to imports."""
 
+import json
+
 import pytest
 from confluent_kafka import Producer
 from polling import DEADLINE_S
@@ -33,6 +35,8 @@ def test_local_times_need_a_zone(plant):
     words = ("ingest", "--file", plant.file(f"time,a\n{LOCAL},1\n"), "--table=plant", "--topic=t")
     done = plant.command(*words)
     assert (done.exit_code, "pass one, such as --time-zone" in done.stderr) == (1, True)
+    message = json.dumps({"tst": 1_729_764_000, "topic": "t", "payload": {"at": LOCAL, "a": 1}})
+    assert "has no zone" in plant.load(message, time_field="at").errors[0]
     assert plant.lake.tables() == []
     assert plant.load(f"Time (UTC),a\n{LOCAL},1\n").errors == []
     assert plant.rows("_time") == [(LOCAL,)]

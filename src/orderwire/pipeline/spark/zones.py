@@ -25,7 +25,7 @@ def align_zones(spark: SparkSession, text: str) -> None:
         zone = compiled_class(compat.jvm(spark), _SOURCE).newInstance()
         times, offsets = (" ".join(map(str, each)) for each in (times_s, offsets_s))
         zone.load(name, times, offsets, cycle_start_s or _NO_CYCLE_S, CYCLE_S)
-        is_one_jvm = spark.sparkContext.master.partition("[")[0] == "local"
+        is_one_jvm = str(spark.sparkContext.master).partition("[")[0] == "local"
         if not zone.agrees() and not (is_one_jvm and zone.replace()):
             raise OptionError(
                 f"Spark's Java has other rules for the time zone {name} than Orderwire's tzdata "

@@ -11,6 +11,7 @@ from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.ingestion.history import overlap
 from orderwire.pipeline.ingestion.history.overlap import (
     NEARBY_US,
+    NEVER_US,
     FileRows,
     LiveTopic,
     TableRows,
@@ -22,6 +23,8 @@ from orderwire.pipeline.ingestion.history.series import RECORD_TIME
 from orderwire.pipeline.log.arrays import as_mask, numbered
 
 _US_PER_MS = 1_000
+_LEAD_US = 86_400_000_000
+"""A series counts as live from this long before its first row, which allows for a wrong zone."""
 _IMPORTED = -1
 """The arrival of a row that has none."""
 
@@ -45,10 +48,11 @@ def verdicts(
     is_live_series = np.zeros(len(readings), bool)
     is_open = np.ones(len(readings), bool)
     for topic, rows in of_files.items():
-        tags, times = recording[topic]
-        if tags:
-            own = readings["tag"].take(rows)
-            is_live_series[rows] = as_mask(pc.is_in(own, pa.array(tags, own.type)))
+        starts_us, times = recording[topic]
+        if starts_us:
+            tags = pc.index_in(readings["tag"].take(rows), pa.array([*starts_us]))
+            own_starts_us = pa.array([*starts_us.values()]).take(tags).fill_null(NEVER_US)
+            is_live_series[rows] = times_us[rows] >= own_starts_us.to_numpy() - _LEAD_US
             is_certain = within(times_us[rows], times.covered, -SKEW_MAX_US)
             is_open[rows] = ~(is_live_series[rows] & is_certain)
 
@@ -56,8 +60,9 @@ def verdicts(
     nearby = _NearbyRows(readings.filter(is_open), list(set(ends)))
     others = pa.concat_tables([readings.slice(0, 0), *map(nearby.select, stored)])
     both = pa.concat_tables([readings, others])
-    tags = _numbered(both, ["tag"])
-    stamped = Stamped(_times_us(both), tags, _numbered(both, ["tag", "number", "text", "bytes"]))
+    values = _numbered(both, ["tag", "number", "text", "bytes"])
+    stamped = Stamped(_times_us(both), _numbered(both, ["tag"]), values)
+    of_others = stamped.take(np.arange(len(readings), len(both)))
     arrivals_us = _arrivals_us(others)
     is_queued = as_mask(pc.is_in(others["quality"], pa.array([QUEUED, REPLAYED])))
 
@@ -66,10 +71,11 @@ def verdicts(
     for topic, rows in of_files.items():
         own = of_table.get(topic, rows[:0])
         imported, live = own[arrivals_us[own] == _IMPORTED], own[arrivals_us[own] != _IMPORTED]
-        sides = (stamped.take(len(readings) + each) for each in (imported, live))
         topics[topic] = (
             FileRows(stamped.take(rows), origins[rows], is_live_series[rows]),
-            TableRows(*sides, arrivals_us[live], is_queued[live]),
+            TableRows(
+                of_others.take(imported), of_others.take(live), arrivals_us[live], is_queued[live]
+            ),
         )
     found = np.empty(len(readings), np.int8)
     for rows, own in zip(of_files.values(), overlap.verdicts(topics, recording), strict=True):

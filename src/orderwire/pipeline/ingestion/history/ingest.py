@@ -241,7 +241,7 @@ class _Run:
         make_folder(folder)
         waiting = []
         heads = []
-        unsettled = defaultdict(list)
+        unsettled: dict[Location, list[Location]] = defaultdict(list)
         reports = self._decode(blocks, folder)
         for block, report in zip(blocks, reports, strict=True):
             self.files[block.file].tally.extend(report.tally)
@@ -381,7 +381,7 @@ class _Run:
         if count:
             yield (
                 f"{count:,} readings were left out, because the live recording has them or has no "
-                f"gap at their time, such as {example}"
+                f"gap at their time, such as {example}. --fill-covered adds those that it lacks"
             )
         count, example = self._judged(Verdict.NEW_SERIES)
         if count:

@@ -57,8 +57,9 @@ class LiveTimes(NamedTuple):
 class LiveTopic(NamedTuple):
     """A topic's live recording."""
 
-    tags: frozenset[str] = frozenset()
-    times: LiveTimes = LiveTimes()
+    starts_us: Mapping[str, int]
+    """The time of each tag's first live reading."""
+    times: LiveTimes
 
 
 class Verdict(IntEnum):

@@ -27,7 +27,7 @@ class Stamped(NamedTuple):
 
     def take(self, rows: np.ndarray) -> Self:
         """Return the readings with these indexes, or with this mask."""
-        return self._make(column[rows] for column in self)
+        return type(self)(self.times_us[rows], self.tags[rows], self.values[rows])
 
     def shifted(self, by_us: int | None) -> Self:
         """Return the readings with later times."""

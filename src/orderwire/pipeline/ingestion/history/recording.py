@@ -13,8 +13,9 @@ from orderwire.pipeline.ingestion.history.matching import ImportPeriod
 from orderwire.pipeline.ingestion.history.overlap import EDGE_US, NEVER_US, LiveTimes, LiveTopic
 from orderwire.pipeline.ingestion.history.series import (
     RECORD_TIME,
+    StoredSeries,
     aliases_of,
-    live_tags,
+    live_starts,
     stored_series,
 )
 from orderwire.pipeline.maintenance import operations
@@ -43,7 +44,7 @@ class LiveRecording:
         self._report = table_report(lake, table) if is_ingested else GapReport()
         series = _series(spark, lake, table)
         self.aliases = aliases_of(series)
-        self._tags = live_tags(series)
+        self._starts = live_starts(series)
         self._fill_covered = fill_covered
         self._is_ahead = is_ahead
         self.horizon_us = horizon.load(lake.path(table), horizon.WHOLE_TABLE).before_ms * _US_PER_MS
@@ -55,7 +56,7 @@ class LiveRecording:
     @property
     def exists(self) -> bool:
         """Whether an ingest has worked on the table."""
-        return bool(self._tags or self._report.coverage)
+        return bool(self._starts or self._report.coverage)
 
     def around(self, period: ImportPeriod) -> ImportPeriod:
         """Give a period the recording of its topics, without the intervals that are far from it."""
@@ -65,13 +66,15 @@ class LiveRecording:
             times = self._of_topic(topic)
             if id(times) not in near:
                 near[id(times)] = times.near(period.first_us, period.last_us)
-            recording[topic] = LiveTopic(self._tags.get(topic, frozenset()), near[id(times)])
+            recording[topic] = LiveTopic(self._starts.get(topic, {}), near[id(times)])
         return period._replace(recording=recording)
 
     def _of_topic(self, topic: str) -> LiveTimes:
         if topic not in self._topics:
             part = select(self._report, topics=topic_name(topic))
-            if topic in self._tags and not part.coverage:  # the account has its Kafka topic's name
+            if (
+                topic in self._starts and not part.coverage
+            ):  # the account has its Kafka topic's name
                 part = self._report
             if (times := self._times.get(part)) is None:
                 times = self._times[part] = self._times_of(part)
@@ -116,16 +119,16 @@ def _span(part: Coverage | Gap) -> Interval:
     return (part.start_ns or 0) // NS_PER_US, end_us
 
 
-def _series(spark: SparkSession, lake: Lake, name: str) -> set[tuple[str, str, bool]]:
+def _series(spark: SparkSession, lake: Lake, name: str) -> list[StoredSeries]:
     """Return the table's `stored_series`, or none if it has only imported rows."""
     if lake.snapshot(name) is None:
-        return set()
+        return []
     with operations.exclusively(lake, name):  # a running ingest postpones its vacuum
         table = lake.existing(name)
         if not any(bounds_ms(file, RECORD_TIME) for file in table.files.values()):
-            return set()
+            return []
         files = list(table.files)
         check_readable(table, files)
         count = min(len(files), spark.sparkContext.defaultParallelism)
         parts = [files[at::count] for at in range(count)]
-        return set().union(*map_tasks(spark, stored_series, parts))
+        return [each for found in map_tasks(spark, stored_series, parts) for each in found]

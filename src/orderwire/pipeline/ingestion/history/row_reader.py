@@ -4,6 +4,7 @@ import re
 from abc import abstractmethod
 from base64 import b64decode
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from orderwire.pipeline.decoding.formats.tags.documents import as_json
@@ -50,7 +51,10 @@ class RowReader(EntryReader):
         if columns.payload is not None:
             is_replayed = named("retain").lower() in ("1", "true")
             payload = text(columns.payload).encode(errors="surrogatepass")
-            message = read_payload(topic, payload, self.settings, time_us, is_replayed=is_replayed)
+            settings = self.settings
+            if self.options.time_field and not settings.zone_for(topic):  # it would assume UTC
+                settings = replace(settings, time_reader=self.times_for(topic))
+            message = read_payload(topic, payload, settings, time_us, is_replayed=is_replayed)
             return self.payload_rows(message, topic, None if is_replayed else time_us, named)
 
         tag = WHOLE if columns.tag is None else checked_name(text(columns.tag))
