@@ -11,6 +11,8 @@ def test_a_cluster_receives_the_whole_package():
     context = spark.sparkContext
     context.parallelize().map().collect.return_value = [("python3", "any platform", "99.0", [])]
     assert prepare_executors(spark)
-    (url,) = context.addArchive.call_args.args
-    with ZipFile(url.removeprefix("file://")) as archive:
-        assert "orderwire/__init__.py" in archive.namelist()
+    shipped = []
+    for call in context.addArchive.call_args_list:
+        with ZipFile(call.args[0].removeprefix("file://")) as archive:
+            shipped += archive.namelist()
+    assert {"orderwire/__init__.py", "tzdata/zoneinfo/Europe/Berlin"} <= set(shipped)
