@@ -18,7 +18,7 @@ from orderwire.pipeline.ingestion.history.overlap import (
     outage_ends,
     within,
 )
-from orderwire.pipeline.ingestion.history.pairing import SKEW_MAX_US, Stamped
+from orderwire.pipeline.ingestion.history.pairing import SKEW_MAX_US, Collected
 from orderwire.pipeline.ingestion.history.series import RECORD_TIME
 from orderwire.pipeline.log.arrays import as_mask, numbered
 
@@ -35,7 +35,7 @@ def verdicts(
     stored: Iterable[pa.Table],
     recording: Mapping[str, LiveTopic],
 ) -> np.ndarray:
-    """Return the `Verdict` of each reading.
+    """Return the `ImportVerdict` of each reading.
 
     Args:
         readings: The columns by which readings are compared, their quality and `RECORD_TIME`.
@@ -61,7 +61,7 @@ def verdicts(
     others = pa.concat_tables([readings.slice(0, 0), *map(nearby.select, stored)])
     both = pa.concat_tables([readings, others])
     values = _numbered(both, ["tag", "number", "text", "bytes"])
-    stamped = Stamped(_times_us(both), _numbered(both, ["tag"]), values)
+    stamped = Collected(_times_us(both), _numbered(both, ["tag"]), values)
     of_others = stamped.take(np.arange(len(readings), len(both)))
     arrivals_us = _arrivals_us(others)
     is_queued = as_mask(pc.is_in(others["quality"], pa.array([QUEUED, REPLAYED])))

@@ -34,7 +34,7 @@ from orderwire.pipeline.ingestion.history.findings import shown
 from orderwire.pipeline.ingestion.history.ledger import PastImports
 from orderwire.pipeline.ingestion.history.matching import ImportPeriod, Matched, WaitingFile
 from orderwire.pipeline.ingestion.history.options import ImportOptions
-from orderwire.pipeline.ingestion.history.overlap import Verdict
+from orderwire.pipeline.ingestion.history.overlap import ImportVerdict
 from orderwire.pipeline.ingestion.history.recording import LiveRecording
 from orderwire.pipeline.ingestion.history.series import RECORD_TIME
 from orderwire.pipeline.ingestion.shares import make_folder
@@ -352,8 +352,8 @@ class _Run:
             errors += [report.damage] if report.damage else []
         tallies = [report.tally for report in self.files.values()]
         rows = sum(sum(each.files.values()) for each in self.matched)
-        recorded, _ = self._judged(Verdict.RECORDED)
-        waiting, example = self._judged(Verdict.EXPECTED)
+        recorded, _ = self._judged(ImportVerdict.RECORDED)
+        waiting, example = self._judged(ImportVerdict.EXPECTED)
         if waiting:
             errors.append(
                 f"the table's ingest may still add {waiting:,} of the readings, such as {example}. "
@@ -371,19 +371,19 @@ class _Run:
             warnings=[*self._warnings(other_files)],
         )
 
-    def _judged(self, verdict: Verdict) -> tuple[int, str]:
+    def _judged(self, verdict: ImportVerdict) -> tuple[int, str]:
         """Return the number of readings with a verdict, and one of them."""
         own = [each for each in self.matched if verdict in each.verdicts]
         return sum(each.verdicts[verdict] for each in own), own[0].examples[verdict] if own else ""
 
     def _about_recording(self) -> Iterable[str]:
-        count, example = self._judged(Verdict.RECORDED)
+        count, example = self._judged(ImportVerdict.RECORDED)
         if count:
             yield (
                 f"{count:,} readings were left out, because the live recording has them or has no "
                 f"gap at their time, such as {example}. --fill-covered adds those that it lacks"
             )
-        count, example = self._judged(Verdict.NEW_SERIES)
+        count, example = self._judged(ImportVerdict.NEW_SERIES)
         if count:
             yield (
                 f"{count:,} new readings belong to series that the live recording lacks, although "

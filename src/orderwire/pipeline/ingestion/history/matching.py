@@ -23,7 +23,7 @@ from orderwire.pipeline.decoding.formats.tags.columns import METADATA, SORT_ORDE
 from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.ingestion.history import comparison
 from orderwire.pipeline.ingestion.history.comparison import distinct
-from orderwire.pipeline.ingestion.history.overlap import NEARBY_US, LiveTopic, Verdict
+from orderwire.pipeline.ingestion.history.overlap import NEARBY_US, ImportVerdict, LiveTopic
 from orderwire.pipeline.ingestion.history.series import RECORD_TIME
 from orderwire.pipeline.log.arrays import numbered
 from orderwire.pipeline.spark.sizes import groups_of
@@ -96,9 +96,9 @@ class Matched(NamedTuple):
     """The new rows that share their topic, tag and time with another value."""
     example: str = ""
     """The tag, topic and time of one of those rows."""
-    verdicts: Mapping[Verdict, int] = {}
+    verdicts: Mapping[ImportVerdict, int] = {}
     """The counts of the readings for which the table had no row with the same time and value."""
-    examples: Mapping[Verdict, str] = {}
+    examples: Mapping[ImportVerdict, str] = {}
     latest_us: int = 0
     """The time of the latest new row."""
 
@@ -137,13 +137,13 @@ def write_new(folder: Location, horizon_us: int, period: ImportPeriod) -> Matche
     if not len(missing):
         return Matched({})
     verdicts = _verdicts(period, readings)[missing]
-    found = {each: at for each in Verdict if len(at := missing[verdicts == each])}
+    found = {each: at for each in ImportVerdict if len(at := missing[verdicts == each])}
     report = Matched(
         {},
         verdicts={each: len(at) for each, at in found.items()},
         examples={each: _place_of(readings, at[0]) for each, at in found.items()},
     )
-    is_new = np.isin(verdicts, (Verdict.NEW, Verdict.NEW_SERIES))
+    is_new = np.isin(verdicts, (ImportVerdict.NEW, ImportVerdict.NEW_SERIES))
     if not is_new.any():
         return report
     rows = readings.take(missing[is_new])
@@ -182,10 +182,10 @@ def _place_of(rows: pa.Table, index: np.integer) -> str:
 
 
 def _verdicts(period: ImportPeriod, readings: pa.Table) -> np.ndarray:
-    """Return the `Verdict` of each of a period's readings."""
+    """Return the `ImportVerdict` of each of a period's readings."""
     has_account = any(times.covered or times.expected for _, times in period.recording.values())
     if not (period.stored or has_account) and len({each.origin for each in period.waiting}) == 1:
-        return np.full(len(readings), Verdict.NEW)
+        return np.full(len(readings), ImportVerdict.NEW)
     wide = period.widened()
     outside = ~_within(period) & pc.field("topic").isin(readings["topic"].unique())
     both = pa.concat_tables([readings, _without_repeats(_waiting_rows(wide, outside))])

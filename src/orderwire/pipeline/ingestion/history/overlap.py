@@ -15,7 +15,7 @@ from orderwire.base.intervals import Interval, union
 from orderwire.pipeline.ingestion.history.pairing import (
     EVIDENCE_MIN,
     SKEW_MAX_US,
-    Stamped,
+    Collected,
     pairs,
     pairs_in_order,
     skew_us,
@@ -62,7 +62,7 @@ class LiveTopic(NamedTuple):
     times: LiveTimes
 
 
-class Verdict(IntEnum):
+class ImportVerdict(IntEnum):
     """What becomes of a reading for which the table has no row with the same time and value."""
 
     NEW = 0
@@ -76,7 +76,7 @@ class Verdict(IntEnum):
 class FileRows(NamedTuple):
     """The files' readings of a topic."""
 
-    readings: Stamped
+    readings: Collected
     origins: np.ndarray
     """The number of each one's file."""
     is_live_series: np.ndarray
@@ -85,8 +85,8 @@ class FileRows(NamedTuple):
 class TableRows(NamedTuple):
     """The stored readings of a topic that may have a partner."""
 
-    imported: Stamped
-    live: Stamped
+    imported: Collected
+    live: Collected
     arrivals_us: np.ndarray
     """This and the next have an item for each live reading."""
     is_queued: np.ndarray
@@ -96,7 +96,7 @@ class TableRows(NamedTuple):
 def verdicts(
     topics: Mapping[str, tuple[FileRows, TableRows]], recording: Mapping[str, LiveTopic]
 ) -> Iterator[np.ndarray]:
-    """Yield for each topic the `Verdict` of each of its files' readings."""
+    """Yield for each topic the `ImportVerdict` of each of its files' readings."""
     skews_us = {
         topic: _arrival_skew_us(files.readings, stored, recording[topic].times)
         for topic, (files, stored) in topics.items()
@@ -123,28 +123,28 @@ def outage_ends(times: LiveTimes) -> list[Interval]:
 
 def _verdicts(files: FileRows, stored: TableRows, times: LiveTimes, skew: int) -> np.ndarray:
     readings = files.readings
-    found = np.full(len(readings.values), Verdict.NEW, np.int8)
+    found = np.full(len(readings.values), ImportVerdict.NEW, np.int8)
     arrivals_us = readings.times_us + skew
     is_covered = within(arrivals_us, times.covered, -EDGE_US)
-    found[is_covered] = Verdict.NEW_SERIES
-    found[is_covered & files.is_live_series] = Verdict.RECORDED
+    found[is_covered] = ImportVerdict.NEW_SERIES
+    found[is_covered & files.is_live_series] = ImportVerdict.RECORDED
     may_arrive = files.is_live_series | times.is_running
-    found[may_arrive & within(arrivals_us, times.expected, EDGE_US)] = Verdict.EXPECTED
+    found[may_arrive & within(arrivals_us, times.expected, EDGE_US)] = ImportVerdict.EXPECTED
 
     left = np.empty(0, int)  # one copy of each reading
     for origin in np.unique(files.origins):
         own = np.flatnonzero(files.origins == origin)
         same, copies = _copies(readings.take(own), readings.take(left))
-        found[own[copies]] = Verdict.DUPLICATE
+        found[own[copies]] = ImportVerdict.DUPLICATE
         left = np.concatenate([left, np.delete(own, np.concatenate([same, copies]))])
     is_recorded = _recorded(readings.take(left), stored, times, skew)
-    found[left[is_recorded]] = Verdict.RECORDED
+    found[left[is_recorded]] = ImportVerdict.RECORDED
     left = left[~is_recorded]
-    found[left[_copies(readings.take(left), stored.imported)[1]]] = Verdict.DUPLICATE
+    found[left[_copies(readings.take(left), stored.imported)[1]]] = ImportVerdict.DUPLICATE
     return found
 
 
-def _copies(own: Stamped, other: Stamped) -> tuple[np.ndarray, np.ndarray]:
+def _copies(own: Collected, other: Collected) -> tuple[np.ndarray, np.ndarray]:
     """Return the readings that another import has with the same time, and with another time.
 
     Successive files of one collector have equal values too. So the latter count only if most of
@@ -168,24 +168,24 @@ def _copies(own: Stamped, other: Stamped) -> tuple[np.ndarray, np.ndarray]:
     return same, left[copies] if is_evident else none
 
 
-def _share_time(own: Stamped, other: Stamped) -> bool:
+def _share_time(own: Collected, other: Collected) -> bool:
     return bool(_count_during(own, other) or _count_during(other, own))
 
 
-def _count_during(own: Stamped, other: Stamped) -> int:
+def _count_during(own: Collected, other: Collected) -> int:
     """Count the readings from the first to the last of the other side."""
     first_us, last_us = other.times_us.min(initial=NEVER_US), other.times_us.max(initial=0)
     return int(np.count_nonzero((first_us <= own.times_us) & (own.times_us <= last_us)))
 
 
-def _arrival_skew_us(readings: Stamped, stored: TableRows, times: LiveTimes) -> int | None:
+def _arrival_skew_us(readings: Collected, stored: TableRows, times: LiveTimes) -> int | None:
     if not len(stored.arrivals_us):
         return None
     may_be_late = stored.is_queued | within(stored.arrivals_us, outage_ends(times), BACKLOG_US)
     return skew_us(readings, stored.live._replace(times_us=stored.arrivals_us).take(~may_be_late))
 
 
-def _recorded(readings: Stamped, stored: TableRows, times: LiveTimes, skew: int) -> np.ndarray:
+def _recorded(readings: Collected, stored: TableRows, times: LiveTimes, skew: int) -> np.ndarray:
     """Return which readings have a live partner.
 
     A file may have the device's times or those of its own receipt, so both of a row's are tried.
@@ -196,11 +196,11 @@ def _recorded(readings: Stamped, stored: TableRows, times: LiveTimes, skew: int)
         return is_paired
 
     def pair(
-        own: Stamped,
+        own: Collected,
         wanted: np.ndarray,
-        other: Stamped,
+        other: Collected,
         offered: np.ndarray,
-        how: Callable[[Stamped, Stamped], tuple[np.ndarray, np.ndarray]] = pairs,
+        how: Callable[[Collected, Collected], tuple[np.ndarray, np.ndarray]] = pairs,
     ) -> None:
         wanted, offered = np.flatnonzero(wanted & ~is_paired), np.flatnonzero(offered & is_free)
         own_rows, other_rows = how(own.take(wanted), other.take(offered))

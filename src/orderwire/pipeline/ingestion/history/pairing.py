@@ -17,7 +17,7 @@ EVIDENCE_MIN = 3
 """The pairs of different times that show a skew, or a second collector."""
 
 
-class Stamped(NamedTuple):
+class Collected(NamedTuple):
     """One collector's readings of one topic. Tags and values are numbered."""
 
     times_us: np.ndarray
@@ -34,7 +34,7 @@ class Stamped(NamedTuple):
         return self._replace(times_us=self.times_us + (by_us or 0))
 
 
-def skew_us(own: Stamped, other: Stamped) -> int | None:
+def skew_us(own: Collected, other: Collected) -> int | None:
     """Return how much later the other collector's times are, if distinctive values agree on that.
 
     A value is distinctive if each side has it once, and nothing equal is near.
@@ -52,7 +52,7 @@ def skew_us(own: Stamped, other: Stamped) -> int | None:
     return usual_us if is_evident else None
 
 
-def pairs(own: Stamped, other: Stamped) -> tuple[np.ndarray, np.ndarray]:
+def pairs(own: Collected, other: Collected) -> tuple[np.ndarray, np.ndarray]:
     """Return the indexes of the paired readings on each side."""
     times_us, values, is_other, rows = _merged(own, other)
     reach_us = np.concatenate([_reach_us(own), _reach_us(other)])[rows]
@@ -75,10 +75,10 @@ def pairs(own: Stamped, other: Stamped) -> tuple[np.ndarray, np.ndarray]:
     return own_rows, other_rows - len(own.values)
 
 
-def pairs_in_order(own: Stamped, other: Stamped) -> tuple[np.ndarray, np.ndarray]:
+def pairs_in_order(own: Collected, other: Collected) -> tuple[np.ndarray, np.ndarray]:
     """Like `pairs`, at any distance: a value's first occurrences are paired with each other."""
 
-    def keys(side: Stamped) -> np.ndarray:
+    def keys(side: Collected) -> np.ndarray:
         order = np.lexsort((side.times_us, side.values))
         values = side.values[order]
         ranks = np.arange(len(values)) - np.searchsorted(values, values)
@@ -89,14 +89,14 @@ def pairs_in_order(own: Stamped, other: Stamped) -> tuple[np.ndarray, np.ndarray
     return own_rows, other_rows
 
 
-def _merged(own: Stamped, other: Stamped) -> tuple[np.ndarray, ...]:
+def _merged(own: Collected, other: Collected) -> tuple[np.ndarray, ...]:
     """Sort both sides by value and time. Also return each row's side, and its former index."""
     times_us, _, values = map(np.concatenate, zip(own, other, strict=True))
     rows = np.lexsort((times_us, values))
     return times_us[rows], values[rows], rows >= len(own.values), rows
 
 
-def _reach_us(side: Stamped) -> np.ndarray:
+def _reach_us(side: Collected) -> np.ndarray:
     """Return how far from each reading its partner may be."""
     order = np.lexsort((side.times_us, side.tags))
     steps_us = np.full(len(order) + 1, 2 * SKEW_MAX_US)
