@@ -5,8 +5,9 @@ tags have a reading every 10 s, and 500 have one every 10 minutes. One changes e
 Days are those of Berlin, with three shifts.
 
 A query selects another tag and day each time, so nothing is remembered of its rows. With
-`committed`, a commit precedes each query, so a view reads the account again. `refreshed` repeats
-one query, as a dashboard does. Ratios compare medians of queries that took turns.
+`committed`, a commit precedes each query, and with `status` a new file of the account, so a view
+reads the account again. `refreshed` repeats one query, as a dashboard does. Ratios compare medians
+of queries that took turns.
 """
 
 import os
@@ -80,13 +81,17 @@ def statements(series, end_s):
 def measure(lake, client, days, repeats):
     """Return the median milliseconds of each case and view."""
     random, medians = Random(0), {}
-    cases = {"10_s": FAST, "10_min": SLOW, "rare": RARE, "refreshed": RARE, "committed": FAST}
+    cases = {"10_s": FAST, "10_min": SLOW, "rare": RARE, "refreshed": RARE}
+    cases |= {"status": FAST, "committed": FAST}
     for case, choices in cases.items():
         times = {}
         for _ in range(repeats):
             for kind in statements(FAST[0], 0):
                 ago_s = DAY_S * 2 if case == "refreshed" else random.randrange((days - 1) * DAY_S)
                 statement = statements(random.choice(choices), END_S - ago_s)[kind]
+                if case == "status":
+                    file = max(lake.root.glob("plant/_account/status/*/*.bin"))
+                    file.rename(file.with_stem(f"{file.stem[:16]}-{random.getrandbits(128):032x}"))
                 if case == "committed":
                     lake.append_files("plant", STORED, lambda _: [], "idle", lake.version("plant"))
                 began = time.perf_counter()

@@ -20,7 +20,9 @@ def test_the_service_finds_new_readings_and_nothing_else_in_the_bucket(bucket):
             rows = tag_rows([(batch, "boiler", "bar", batch), (batch, "pump", "bar", 9)])
             append(lake, "plant", rows, batch)
             assert fetch(client, query) == [(batch,)]
-        assert fetch(client, "SELECT table_name FROM information_schema.tables") == [("plant",)]
+        tables = "SELECT table_name FROM information_schema.tables WHERE table_type <> 'VIEW'"
+        assert fetch(client, tables) == [("plant",)]
+        assert fetch(client, query.replace("plant", "plant_held")) == [(1,)]
         [file] = other.files("secret")
         for table in ("`../other/secret`", f"`{file}`", f"read_parquet('{file}')"):
             assert refusal(fetch, client, f"SELECT * FROM {table}")[:4] in ("1064", "1146")

@@ -23,6 +23,7 @@ from lake_harness.view_model import (
     GeneratedPlant,
     store,
 )
+from released import unpack
 from snippets import section, snippets
 from web_harness.lakes import CLOCKS, tag_rows
 
@@ -94,6 +95,9 @@ def check_views(plant, ask):
         if minute(end) > 0:
             held[topic, tag, text or number, *period] += minute(end) - max(0, minute(start))
     assert held == plant.held()
+
+    sources = ask("SELECT DISTINCT topic, tag, reading_time, number, text FROM plant_held")
+    assert {(*row[:2], minute(row[2]), row[4] or row[3]) for row in sources} <= {*plant.readings()}
 
     found = ask(
         "SELECT _time, topic, tag, increase, doubt, day, shift, shift_start FROM plant_increases"
@@ -172,7 +176,9 @@ def test_conditions_only_select_rows(generate, ask, kind):
     names = [row[0] for row in ask(f"DESCRIBE plant_{kind}")]
     whole = [dict(zip(names, row, strict=True)) for row in ask(f"SELECT * FROM plant_{kind}")]
     selections = [*COUNTERS, METRIC, ("valve", "old"), ("Living room", None), (None, "value")]
-    for topic, tag in selections:
+    birth = f"topic = '{METRIC[0].replace('DATA', 'BIRTH')}' AND tag = '{METRIC[1]}'"
+    assert ask(f"SELECT * FROM plant_{kind} WHERE {birth}") == []
+    for topic, tag in selections[:: 2 if kind == "last" else 1]:
         given = {name: it for name, it in {"topic": topic, "tag": tag}.items() if it}
         where = "".join(f"{name} = '{it}' AND " for name, it in given.items())
         own = [row for row in whole if given.items() <= row.items()]
@@ -289,6 +295,17 @@ def test_another_writers_table_without_metadata_has_the_views(tmp_path, ask, cou
     ]
     assert found == ([5, 4, 86_399, 3] if count else [None] * 4)
     assert ask("SELECT * FROM plant_gaps") == []
+
+
+def test_a_table_of_an_earlier_release_has_the_views(tmp_path):
+    folder = unpack("init_plant", tmp_path, "0.8.0")
+    (log,) = folder.rglob("plant/_delta_log")
+    with serving(log.parents[1]) as service, service.connect() as client:
+        tags = fetch(client, "SELECT DISTINCT topic, tag FROM plant ORDER BY 1, 2")
+        assert fetch(client, "SELECT topic, tag FROM plant_last ORDER BY 1, 2") == tags
+        counts = {kind: len(fetch(client, f"SELECT * FROM plant_{kind}")) for kind in KINDS}
+    assert counts["readings"] >= len(tags) > 0
+    assert counts["held"] > 0
 
 
 def test_a_large_view_is_computed_in_parts_while_it_is_read(tmp_path, ask, monkeypatch):

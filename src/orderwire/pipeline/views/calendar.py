@@ -98,9 +98,10 @@ class PlantCalendar(NamedTuple):
         shift_minutes = np.array([each.minute for each in self.shifts] or [0])
         shifts = (np.searchsorted(shift_minutes, minutes, "right") - 1) % len(shift_minutes)
         shift_starts = np.where(shift_minutes[shifts] == minutes, starts, starts[0])
+        names = [each.name for each in self.shifts]
         of_periods = (
             pa.array((local // DAY_US).astype(np.int32), pa.date32()),
-            pa.array([each.name for each in self.shifts] or [None], pa.string()).take(shifts),
+            pa.array(names).take(shifts) if names else pa.nulls(len(shifts), pa.string()),
             pa.array(np.maximum.accumulate(shift_starts), TIME.type),
         )
         periods = pa.array(np.searchsorted(starts, times, "right") - 1, mask=~is_known)

@@ -20,7 +20,9 @@ _READING = ("topic", "tag", "number", "text")
 VIEWS = {
     "readings": _columns(*_READING, "bytes", "quality", "_offset"),
     "last": _columns(*_READING, "bytes", "quality"),
-    "held": _columns(*_READING, "quality", end_time=TIME.type, seconds=pa.float64()),
+    "held": _columns(
+        *_READING, "quality", end_time=TIME.type, seconds=pa.float64(), reading_time=TIME.type
+    ),
     "increases": _columns(
         *("topic", "tag", "number", "quality"),
         previous_time=TIME.type,

@@ -28,9 +28,9 @@ _SERIES = ("topic", "tag")
 def view_named(lake: Lake, name: str) -> TagView | None:
     """Return the view with exactly this name, unless a table has the name."""
     table, _, kind = name.rpartition("_")
-    if kind not in VIEWS or not has_views(lake, table):
+    if kind not in VIEWS or (lake.root / name / "_delta_log").is_dir():
         return None
-    return None if (lake.root / name / "_delta_log").is_dir() else TagView(table, kind)
+    return TagView(table, kind) if has_views(lake, table) else None
 
 
 def view_frame(
@@ -68,7 +68,7 @@ def _function(task: Callable[..., pa.Array], result: pa.DataType) -> Callable[..
         return task(*arrays).cast(result)
 
     kind = compat.spark_schema(pa.schema({"result": result}))[0].dataType
-    return F.arrow_udf(call, kind)
+    return F.arrow_udf(call, kind)  # type: ignore[attr-defined, no-any-return]
 
 
 def _rows(stored: DataFrame) -> DataFrame:
@@ -115,6 +115,7 @@ def _held(rows: DataFrame, calendar: PlantCalendar, report: GapReport, known_us:
         .withColumn("next", F.lead("micros", default=NEVER_US).over(in_order))
         .where("is_usable")
         .withColumn("piece", F.explode(pieces("topic", "micros", "next")))
+        .withColumn("reading_time", F.timestamp_micros("micros"))
         .withColumn("micros", F.col("piece.start"))
         .withColumn("end_time", F.timestamp_micros("piece.end"))
         .withColumn("seconds", F.expr("(piece.end - piece.start) / 1e6"))

@@ -24,7 +24,9 @@ _STORED = ("number", "text", "bytes", ARRIVAL, PLACE)
 def last_of_names(rows: TagRows, names: TagNames, selected: Mapping[str, str]) -> pa.Table:
     """Like `last_values`, for all tags with these names."""
     if names.topics is not None and names.tags is not None:
-        since = min(time.time_ns() // 1_000, rows.end) - RECENT_US
+        files = set(rows.matching(names, [each.file for each in rows.timed]))
+        newest = max((each.last for each in rows.timed if each.file in files), default=0)
+        since = min(time.time_ns() // 1_000, newest) - RECENT_US
         found = _best(rows, rows.between(names, since, LATEST_US, _STORED), selected)
         is_complete = len(found) == len(names.topics) * len(names.tags)
         if is_complete and found["discounted_us"].null_count == len(found):
@@ -46,11 +48,12 @@ def last_values(rows: TagRows, series: pa.Table, selected: Mapping[str, str]) ->
     names = _names(series)
     wanted = rows.reading.register(series.select(["topic", "tag", "micros"]))
     newest = rows.within(names, timed, [], _STORED)
-    untimed = rows.within(names, [], [each.file for each in rows.untimed], _STORED)
-    candidates = (
-        f"(FROM {newest} SEMI JOIN {wanted} USING (topic, tag, micros) "
-        f"UNION ALL FROM {untimed} SEMI JOIN {wanted} USING (topic, tag))"
-    )
+    candidates = f"(FROM {newest} SEMI JOIN {wanted} USING (topic, tag, micros))"
+    if files := rows.matching(names, [each.file for each in rows.untimed]):
+        untimed = rows.within(names, [], files, _STORED)
+        candidates = (
+            f"({candidates} UNION ALL FROM {untimed} SEMI JOIN {wanted} USING (topic, tag))"
+        )
     found = _best(rows, candidates, selected)
     is_certain = pc.field("discounted_us").is_null()
     if not len(doubtful := found.filter(~is_certain)):

@@ -122,8 +122,7 @@ class TagRows:
     ) -> str:
         """Return a subquery of the rows with a `_time` in some files, and the others in others."""
         stored = names.stored()
-        comparisons = [FileComparison(column, "=", values) for column, values in stored.items()]
-        timed, untimed = (self.version.matching(comparisons, files) for files in (timed, untimed))
+        timed, untimed = self.matching(names, timed), self.matching(names, untimed)
         has_births = "topic" not in stored or any("BIRTH/" in each for each in stored["topic"])
         wanted = dict.fromkeys(("tag", "quality", "_offset", *columns))
         selected = [
@@ -154,6 +153,11 @@ class TagRows:
             selects.append(select(untimed, arrival, "IS NULL", ARRIVAL))
         return f"({' UNION ALL '.join(selects)})"
 
+    def matching(self, names: TagNames, files: Sequence[TableFile]) -> list[TableFile]:
+        """Return those of the files that may have these names."""
+        stored = names.stored().items()
+        return self.version.matching([FileComparison(it, "=", of) for it, of in stored], files)
+
     def _value(self, column: str) -> str:
         """Return a column, or a null for one that another writer has left out."""
         if column == PLACE or column in self.version.schema.names:
@@ -165,8 +169,11 @@ class TagRows:
 
         `micros` is the last `_time` of each, or null.
         """
-        bounds = [(">=", start)] * (start > self.start) + [("<=", end)] * (end < self.end)
-        conditions = [ScanCondition(TIME, it, [f"make_timestamp({at})"]) for it, at in bounds]
+        conditions = []
+        if start > self.start:
+            conditions.append(ScanCondition(TIME, ">=", [f"make_timestamp({start})"]))
+        if end < self.end:
+            conditions.append(ScanCondition(TIME, "<=", [f"make_timestamp({end})"]))
         conditions += (
             ScanCondition(column, "=", list(map(literal, values)))
             for column, values in names.stored().items()

@@ -84,6 +84,7 @@ def held(
     is_wanted = reader.table["is_usable"].to_numpy()[at] & _is_within(starts, part)
     at, starts, ends = pieces[:, is_wanted]
     derived = {TIME: starts, "end_time": ends, "seconds": (ends - starts) / 1e6}
+    derived["reading_time"] = reader.times[at]
     return reader.result(at, derived, columns, calendar, starts)
 
 

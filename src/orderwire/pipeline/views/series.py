@@ -5,8 +5,12 @@ The functions that take columns return SQL that both DuckDB and Spark accept.
 
 import re
 
-from orderwire.pipeline.decoding.formats.tags.readings import AHEAD_MS_MAX, MAYBE_REPEATED, USABLE
-from orderwire.records.bridged import SUPERSEDED
+from orderwire.pipeline.decoding.formats.tags.readings import (
+    AHEAD_MS_MAX,
+    MAYBE_REPEATED,
+    SUPERSEDED,
+    USABLE,
+)
 
 BIRTH = "^((?:.*/)?spBv1[.]0/[^/]+/[ND])BIRTH/"
 """Up to release 0.8.0, a Sparkplug birth's rows have this topic. Views replace BIRTH with DATA."""
@@ -34,7 +38,7 @@ def is_usable(quality: str) -> str:
 
 def is_superseded(quality: str) -> str:
     """Return whether a row is an outdated replay, which has no effect on its series."""
-    return f"coalesce({quality} = '{SUPERSEDED.decode()}', false)"
+    return f"coalesce({quality} = '{SUPERSEDED}', false)"
 
 
 def position(offset: str, quality: str) -> str:

@@ -22,7 +22,7 @@ from orderwire.pipeline.views.holding import holding_of
 from orderwire.pipeline.views.last import last_of_names
 from orderwire.pipeline.views.rows import TagNames, TagRows
 from orderwire.pipeline.views.sequences import SERIES_MAX, PartTooLargeError, SeriesPart
-from orderwire.pipeline.views.series import is_usable
+from orderwire.pipeline.views.series import is_usable, related_topics
 
 _SHIFT_US_MAX = 2 * DAY_US
 _VALUES = ("number", "text", "bytes", "quality")
@@ -70,6 +70,8 @@ class _Source:
                     self._start = max(self._start, min(first for first, _ in ranges))
                 if operator != ">=":
                     self._end = min(self._end, max(last for _, last in ranges) + 1)
+        if "topic" in names:  # no view has the topic of a birth
+            names["topic"] = {it for it in names["topic"] if it == related_topics(it)[0][-1]}
         self._names = TagNames(names.get("topic"), names.get("tag"))
 
     def _range(self, column: str, value: object) -> tuple[int, int]:

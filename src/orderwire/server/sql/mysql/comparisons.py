@@ -139,8 +139,11 @@ def compare(operator: str, left: Value, right: Value) -> Value:
     if left.instant and operator not in ("<>", "<=>"):
         return _instant_compared(operator, left, as_datetime(right), test)
     if left.kind is SqlKind.DATE and first != left.sql and operator not in ("<>", "<=>"):
-        sides = (each for each in (">=", "<=") if operator == "=" or each[0] in operator)
-        return condition(test, [Bound(left.sql, it, [_day_of(second)], False) for it in sides])
+        day = [_day_of(second)]
+        sides = Bound(left.sql, ">=", day, False), Bound(left.sql, "<=", day, False)
+        return condition(
+            test, [it for it in sides if operator in ("=", it.operator[0], it.operator)]
+        )
     if operator == "=":
         return _among(left, [right], first, [second], test)
     if first == left.sql and operator[0] in "<>" and operator not in ("<>", "<=>"):
