@@ -15,7 +15,7 @@ import pyarrow as pa
 from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.reader.versions import TIME
 from orderwire.pipeline.views import counters
-from orderwire.pipeline.views.calendar import FIELDS, Integers, PlantCalendar
+from orderwire.pipeline.views.calendar import DAY_US, FIELDS, Integers, PlantCalendar
 from orderwire.pipeline.views.holding import NEVER_US, Holding
 from orderwire.pipeline.views.rows import TagNames, TagRows, listed
 from orderwire.pipeline.views.series import is_superseded, is_usable, related_topics
@@ -157,8 +157,8 @@ class _Reader:
         Raises PartTooLargeError.
         """
         _, start, end = self._part
-        margin = 1 << ((end - start) // _MARGIN_SHARE).bit_length()
-        first = (start - margin) // margin * margin
+        margin = 1 << (min(end - start, DAY_US) // _MARGIN_SHARE).bit_length()
+        first = (min(start, self._rows.end) - margin) // margin * margin
         last = min(until, (end // margin + 2) * margin)
         everyone = np.arange(len(self._part.series))
         self._use(self._limited(self._query(everyone, first, last)))

@@ -1,7 +1,7 @@
 """A MySQL server and the SQL service, with the same tables."""
 
 import pytest
-from lake_harness.sql_service import serving
+from lake_harness.sql_service import fetch, serving
 from mysql_harness.comparison import connected
 from mysql_harness.server import running_mysql
 from mysql_harness.tables import load_tables
@@ -18,6 +18,8 @@ def service(mysql, tmp_path_factory):
     root = tmp_path_factory.mktemp("lake")
     with mysql.connect() as connection:
         load_tables(root, connection)
+        for kind in "readings", "last", "held", "increases", "gaps":  # only for the catalog
+            fetch(connection, f"CREATE VIEW plant_{kind} AS SELECT topic FROM plant")
     with serving(root) as service:
         yield service
 
