@@ -16,7 +16,7 @@ from orderwire.messaging import participant as opening
 from orderwire.recorder.adapter import Selection
 from orderwire.recorder.inbound import Inbound
 from orderwire.recorder.mqtt import adapter
-from orderwire.recorder.mqtt.connection import MqttServer, Progress, Protocol
+from orderwire.recorder.mqtt.connection import ConnectionTotals, MqttServer, Protocol
 from orderwire.recorder.mqtt.packets import MqttMessage
 
 
@@ -49,8 +49,8 @@ class ScriptedConnection:
         self.subscribed.set()
         return qos
 
-    def progress(self):
-        return Progress(time.monotonic())
+    def totals(self):
+        return ConnectionTotals(time.monotonic())
 
     def ping_unless_waiting(self):
         return False

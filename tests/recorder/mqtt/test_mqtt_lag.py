@@ -9,7 +9,12 @@ from broker_harness.persistent_topics import asynchronous
 
 from orderwire.recorder.mqtt import connection as connecting
 from orderwire.recorder.mqtt import lag
-from orderwire.recorder.mqtt.connection import MqttConnection, MqttServer, Progress, Protocol
+from orderwire.recorder.mqtt.connection import (
+    ConnectionTotals,
+    MqttConnection,
+    MqttServer,
+    Protocol,
+)
 
 
 class Link:
@@ -25,12 +30,14 @@ class Link:
         self.lag.connect(self)
         self.lag.start_session()
 
-    def progress(self):
-        return Progress(self.now_s, self.messages, self.messages, self.size, self.acknowledged)
+    def totals(self):
+        return ConnectionTotals(
+            self.now_s, self.messages, self.messages, self.size, self.acknowledged
+        )
 
     def ping_unless_waiting(self):
         is_sent = self.ping is None
-        self.ping = self.ping or self.progress()
+        self.ping = self.ping or self.totals()
         return is_sent
 
     def respond(self):
@@ -70,7 +77,7 @@ def link(monkeypatch):
 def test_a_steady_flow_is_late_only_on_a_congested_link(
     link, responds, acknowledges, size, is_late
 ):
-    for _ in range(10):
+    for _ in range(14):
         link.wait(0.5)
         if responds:
             link.respond()
@@ -82,14 +89,14 @@ def test_a_steady_flow_is_late_only_on_a_congested_link(
 
 def test_a_window_that_stays_full_is_late_until_it_has_space(link):
     late = []
-    for count in 20, 20, 20, 20, 20, 20, 3, 1:
+    for count in *[20] * 12, 3, 1:
         late.append(link.receive(count))
         link.wait(0.5)
         link.respond()
         link.respond()
         link.acknowledge()
-    assert late == [*[False] * 5, True, True, False]
-    assert max(each.messages for each in link.spans) == 123
+    assert late == [*[False] * 11, True, True, False]
+    assert max(each.messages for each in link.spans) == 243
 
 
 def test_a_busy_connection_never_shows_a_whole_queue(link):

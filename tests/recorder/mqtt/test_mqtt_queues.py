@@ -12,12 +12,12 @@ from bridge_harness.processes import program
 from polling import DEADLINE_S
 from view_cluster import until
 
+from orderwire.recorder.mqtt.lag import BEHIND_S, CAUGHT_UP_S
 from orderwire.server.broker import BrokerProcess
 from orderwire_lab.chaos.processes import suspended
 
 pytestmark = pytest.mark.needs("mosquitto")
 
-LATE_S = 2.0
 LARGE = "0" * 4_000
 
 
@@ -63,7 +63,9 @@ def test_messages_that_waited_are_marked_and_their_time_is_late(plant, absence, 
     with suspended(site.bridge.process.pid) if absence == "pause" else nullcontext():
         sent_ns = time.time_ns()
         site.publish(range(300))
-        time.sleep(LATE_S)  # the lateness itself
+        time.sleep(
+            BEHIND_S if absence in ("stall", "pause") else CAUGHT_UP_S
+        )  # the lateness itself
     site.link.heal()
     if absence == "stop":
         site.start(*options)
@@ -153,6 +155,7 @@ def test_messages_that_wait_for_a_full_spool_are_marked(stack, tmp_path):
         with suspended(broker.pid):
             site.publish(f"{each}.{os.urandom(2_000).hex()}" for each in range(1_500))
             site.bridge.wait_for("are not acknowledged")
+            time.sleep(BEHIND_S - 1)  # the lateness itself, of which the stall has taken 3 s
             written = int(site.bridge.count("in"))
         site.receive(1_501)
         _, report = site.stop()

@@ -12,13 +12,13 @@ from orderwire.recorder.mqtt import receipts as module
 from orderwire.recorder.mqtt.copies import INDEX_BITS
 from orderwire.recorder.mqtt.packets import MqttMessage
 from orderwire.recorder.mqtt.receipt_file import ReceiptFile
-from orderwire.recorder.mqtt.receipts import Receipts, Verdict
+from orderwire.recorder.mqtt.receipts import Receipts, RepeatVerdict
 from orderwire.recorder.mqtt.sessions import MqttSession
 from orderwire.recorder.mqtt.subscription import MqttSubscription
 from orderwire.recorder.report import Report
 
 VERSION_1 = Path(__file__).parents[2] / "compat/mqtt-receipts-1"
-SIGNS = {Verdict.NEW: "+", Verdict.REPEAT: "-", Verdict.UNCERTAIN: "?"}
+SIGNS = {RepeatVerdict.NEW: "+", RepeatVerdict.REPEAT: "-", RepeatVerdict.UNCERTAIN: "?"}
 
 
 class Run:
@@ -40,8 +40,8 @@ class Run:
             name = word.rstrip("!")
             message = MqttMessage(int(name[:-1]), 1, False, word != name, "t", name[-1].encode())
             is_judged = message.dup or self.receipts.is_resuming
-            verdict = self.receipts.judge(message) if is_judged else Verdict.NEW
-            if verdict is not Verdict.REPEAT:
+            verdict = self.receipts.judge(message) if is_judged else RepeatVerdict.NEW
+            if verdict is not RepeatVerdict.REPEAT:
                 self.receipts.add(message, ("log", 1, message.mid), is_judged=is_judged)
             signs += SIGNS[verdict]
         self.receipts.save()

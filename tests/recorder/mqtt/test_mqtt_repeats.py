@@ -2,11 +2,14 @@
 
 import shutil
 import signal
+import subprocess
 from functools import partial
 
 import pytest
 from bridge_harness.mqtt_plant import STOCK, TRUST, Plant
+from bridge_harness.processes import program
 from msgspec.structs import replace
+from polling import DEADLINE_S
 from registry_harness.sparkplug import payload
 from view_cluster import until
 
@@ -148,3 +151,40 @@ def test_sparkplug_numbers_continue_across_repeats(plant):
     assert [each.get("sparkplug-skipped") for each in headers] == [*[None] * 4, b"1"]
     assert [gap.count for gap in report.gaps if gap.reason == "lost"] != []
     assert site.bridge.process.returncode == 1
+
+
+@pytest.mark.parametrize(
+    ("event", "protocol", "mark"),
+    [
+        ("break", "5", b"1"),
+        ("kill", "5", b"1"),
+        ("kill", "3.1.1", b"1"),
+        ("crash", "5", b"superseded"),
+    ],
+)
+def test_an_earlier_retained_value_is_current_unless_the_server_has_restarted(
+    plant, tmp_path, event, protocol, mark
+):
+    site = plant(*STOCK, "autosave_interval 0")
+    site.start(f"--protocol={protocol}")
+    command = [program("mosquitto_sub"), "-h", "127.0.0.1", "-p", str(site.server.port)]
+    command += ["-t", "$SYS/broker/uptime", "-C", "1"]
+    until(lambda: int(subprocess.check_output(command, timeout=DEADLINE_S).split()[0]) > 2)
+    site.publish(["OFF"], retain=True)
+    store(site, 1)
+    site.save_server()
+    site.publish(["ON"], retain=True)
+    until(lambda: [it.stat().st_size for it in tmp_path.rglob("mqtt-retained")] == [16 + 2 * 16])
+    site.link.cut()
+    if event == "kill":
+        site.kill()
+    if event == "crash":
+        site.restart_server(signal.SIGKILL)
+    else:
+        site.publish(["OFF"], qos=0, retain=True)
+    site.link.heal()
+    if event == "kill":
+        site.start(f"--protocol={protocol}")
+    until(lambda: len(site.records()) == 3)
+    last = site.records()[-1]
+    assert (last.value(), dict(last.headers())["mqtt-replayed"]) == (b"OFF", mark)

@@ -28,12 +28,12 @@ from orderwire.recorder.mqtt.connection import (
     Protocol,
     UnsupportedError,
 )
-from orderwire.recorder.mqtt.drop_counter import DropCounter
+from orderwire.recorder.mqtt.drop_counter import REPORT_S, DropCounter
+from orderwire.recorder.mqtt.earlier_values import EarlierValues
 from orderwire.recorder.mqtt.echoes import Echoes
-from orderwire.recorder.mqtt.lag import LATE_S as QUEUED_S
-from orderwire.recorder.mqtt.lag import PING_INTERVAL_S, QueueSpan, ServerLag
+from orderwire.recorder.mqtt.lag import BEHIND_S, PING_INTERVAL_S, QueueSpan, ServerLag
 from orderwire.recorder.mqtt.names import is_shortened, unshared
-from orderwire.recorder.mqtt.overflows import STOP_S, Overflows
+from orderwire.recorder.mqtt.overflows import Overflows
 from orderwire.recorder.mqtt.pacing import Pacer
 from orderwire.recorder.mqtt.packets import MqttMessage
 from orderwire.recorder.mqtt.properties import (
@@ -51,13 +51,13 @@ from orderwire.recorder.mqtt.publishing import (
 )
 from orderwire.recorder.mqtt.receipt_file import FILE as RECEIPTS_FILE
 from orderwire.recorder.mqtt.receipt_file import ReceiptFile
-from orderwire.recorder.mqtt.receipts import Receipts, Verdict
+from orderwire.recorder.mqtt.receipts import Receipts, RepeatVerdict
 from orderwire.recorder.mqtt.retained import FILE, QUEUE_DEFAULT, Retained
 from orderwire.recorder.mqtt.server_queue import ServerQueue
 from orderwire.recorder.mqtt.sessions import MqttSessions
 from orderwire.recorder.mqtt.sparkplug import NAMESPACE, NodeSequences
 from orderwire.recorder.mqtt.subscription import MqttSubscription
-from orderwire.records.bridged import QUEUED_HEADER, REPEAT_HEADER, VIA
+from orderwire.records.bridged import QUEUED_HEADER, REPEAT_HEADER, SUPERSEDED, VIA
 from orderwire.records.durability import TransientLocal
 from orderwire.records.status.records import MAYBE_REPEATED, QUEUED, QUEUED_IN_STOP
 
@@ -100,6 +100,7 @@ class MqttAdapter(Adapter):
     _lag: ServerLag
     _counter: DropCounter
     _overflows: Overflows
+    _earlier: EarlierValues
 
     def __init__(
         self,
@@ -145,7 +146,7 @@ class MqttAdapter(Adapter):
             topics_in, self.report, lasts=bool(server.session_s), restore=self._restore
         )
         self._retained = Retained(
-            self.report, f"{self._address} {destination}", self._write_fetched
+            self.report, f"{self._address} {destination}", self._write_replayed
         )
         self._sequences = NodeSequences(self.report, self._subscription.receives_all)
         self._served_until_ns = time.monotonic_ns()
@@ -197,6 +198,7 @@ class MqttAdapter(Adapter):
         self._receipts = Receipts()
         self._has_receipts = False
         self._counter = DropCounter()
+        self._earlier = EarlierValues(self._counter, self._write_extra)
         self._overflows = Overflows(self.report, self._queue, self._counter)
         messages_per_ping = max(self._queue_size, QUEUE_DEFAULT) // PINGS_PER_QUEUE
         self._lag = ServerLag(messages_per_ping, self._on_span)
@@ -241,7 +243,7 @@ class MqttAdapter(Adapter):
     async def _finish_account(self) -> None:
         """Wait for the server's count of dropped messages, if a recent burst needs it."""
         with contextlib.closing(self._counter):
-            await self._overflows.decide(STOP_S)
+            await self._overflows.decide(REPORT_S)
         self.report.recording.doubted_s = self._unread_s
 
     async def _watch_lag(self) -> None:
@@ -250,7 +252,7 @@ class MqttAdapter(Adapter):
             self._lag.tick()
             # Reading has paused, and the last messages get their time only when they are written.
             waited_s = time.monotonic() - self._lag.heard_s
-            if self._inbound.backlog and waited_s > QUEUED_S - PING_INTERVAL_S:
+            if self._inbound.backlog and waited_s > BEHIND_S - PING_INTERVAL_S:
                 self._inbound.mark_backlog(_QUEUED)
                 self._report_marks(_QUEUED)
 
@@ -365,9 +367,8 @@ class MqttAdapter(Adapter):
         subscription = self._subscription
         has_values = asyncio.Event()
         work = [self._start_serving(connection, has_values), self._queue.drain(connection)]
-        if filters := subscription.retaining:
-            replay = partial(subscription.request_replay, connection)
-            work += [self._retained.complete(connection, self._server, filters, replay, has_values)]
+        if subscription.retaining:
+            work += [self._complete_replay(connection, has_values), self._earlier.keep_deciding()]
         else:
             has_values.set()
         if self._is_recording:
@@ -377,6 +378,12 @@ class MqttAdapter(Adapter):
         if connection.protocol is not Protocol.V5:
             work += [self._publisher.watch(connection), self._echoes.test_server(connection)]
         return work
+
+    async def _complete_replay(self, connection: MqttConnection, has_values: asyncio.Event) -> None:
+        filters = self._subscription.retaining
+        replay = partial(self._subscription.request_replay, connection)
+        await self._retained.complete(connection, self._server, filters, replay, has_values)
+        self._earlier.is_replay_complete = True
 
     async def _start_serving(self, connection: MqttConnection, has_values: asyncio.Event) -> None:
         with contextlib.suppress(TimeoutError):
@@ -402,6 +409,8 @@ class MqttAdapter(Adapter):
                 spool = self._inbound.participant.spool
                 path = spool.directory / FILE if spool else sessions.path("retained")
                 self._retained.values.load(path)
+                if not self._has_connected:
+                    self._earlier.lose_contact(self._retained.values.loaded_s)
             if self._is_recording and not self._has_receipts:
                 await self._load_receipts(sessions)
             try:
@@ -471,6 +480,7 @@ class MqttAdapter(Adapter):
         if self._connection is not None:
             since_s = self._connection.read_at
             self._connection.close()
+            self._earlier.lose_contact(since_s)
         self._lag.disconnect()
         if not self._is_finishing:
             self._counter.close()
@@ -510,12 +520,14 @@ class MqttAdapter(Adapter):
                 due.append(message)
                 size += len(message.payload)
                 if message.dup or receipts.is_resuming:
-                    verdict = Verdict.REPEAT if is_owed else receipts.judge(message)
-                    if verdict is Verdict.REPEAT:
+                    verdict = RepeatVerdict.REPEAT if is_owed else receipts.judge(message)
+                    if verdict is RepeatVerdict.REPEAT:
                         self.report.events["in", "duplicate"] += 1
                         self._queue.skip(message.mid)
                         continue
-                    message.dup = verdict is Verdict.UNCERTAIN  # from here on, it may be stored
+                    message.dup = (
+                        verdict is RepeatVerdict.UNCERTAIN
+                    )  # from here on, it may be stored
             elif not message.retain:
                 self._queue.add_qos_0()
             self._marks = marks | _REPEATED if message.dup else marks
@@ -579,7 +591,7 @@ class MqttAdapter(Adapter):
             or connection.protocol is Protocol.V311  # which sets the flag only in a replay
             or message.dup
         ):
-            self._write(message, connection, self._retained.mark_of(message))
+            self._write_replayed(message)
             return
         if not message.qos:
             self._queue.add_qos_0()
@@ -590,12 +602,16 @@ class MqttAdapter(Adapter):
         self.report.events["in", "duplicate"] -= 1
         self._write_extra(message)
 
-    def _write_fetched(self, message: MqttMessage) -> None:
-        """Write a retained value that a second connection has read."""
-        self._write_extra(message, self._retained.mark_of(message))
+    def _write_replayed(self, message: MqttMessage) -> None:
+        """Write a retained value whose age is unknown."""
+        mark = self._retained.mark_of(message)
+        if mark == SUPERSEDED and self._is_recording and not (message.dup or self._stopping):
+            self._earlier.hold(message)
+        else:
+            self._write_extra(message, mark)
 
     def _write_extra(self, message: MqttMessage, mark: bytes | None = None) -> None:
-        """Write a message that needs no acknowledgement."""
+        """Write a message that is not live, without the marks of the present one."""
         assert self._connection is not None
         marks = self._marks
         self._marks = {}
@@ -612,6 +628,8 @@ class MqttAdapter(Adapter):
         `mark` is the header `REPLAY` of a message that is not live.
         """
         topic = message.topic
+        if message.retain and topic in self._earlier.held:
+            self._earlier.release([topic])
         if message.problem:
             text = f"dropping malformed messages of {topic!r}: {message.problem}"
             self.report.lose(self._inbound.full_name(topic_name(topic)), "invalid", text)
@@ -740,6 +758,7 @@ class MqttAdapter(Adapter):
     async def stop_input(self) -> None:
         """Acknowledge all that has been written, so that the next run does not repeat it."""
         self._stopping = True
+        self._earlier.release([*self._earlier.held])
         for _ in range(2):  # the round in progress, and a whole one
             self._settled.clear()
             self._arrived.set()

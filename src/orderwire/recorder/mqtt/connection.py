@@ -75,7 +75,7 @@ class MqttServer(msgspec.Struct, frozen=True, kw_only=True):
     """How long the server keeps the session after a disconnection; 0 for a clean session."""
 
 
-class Progress(NamedTuple):
+class ConnectionTotals(NamedTuple):
     """A connection's totals at a value of `time.monotonic()`."""
 
     time_s: float
@@ -107,7 +107,7 @@ class MqttConnection:
         messages (int): The number received so far.
         acknowledged (int): The number acknowledged so far.
         size (int): The bytes received so far.
-        on_ping_response (Callable): Gets the `Progress` at a ping, and the result of `ping`.
+        on_ping_response (Callable): Gets the `totals` at a ping, and the result of `ping`.
     """
 
     def __init__(
@@ -148,8 +148,8 @@ class MqttConnection:
         """The whole size of that packet, if it is known."""
         self.messages = self.size = self._packet_ids = self.acknowledged = 0
         self._has_acknowledged = asyncio.Event()
-        self._pings: deque[tuple[Progress, asyncio.Future[int]]] = deque()
-        self.on_ping_response: Callable[[Progress, int], None] = lambda _sent, _count: None
+        self._pings: deque[tuple[ConnectionTotals, asyncio.Future[int]]] = deque()
+        self.on_ping_response: Callable[[ConnectionTotals, int], None] = lambda _sent, _count: None
         self._probe = 0, 0.0
         """The packet id and the time of the last request that tests for lost responses."""
         self._may_ping = False
@@ -180,7 +180,7 @@ class MqttConnection:
             self._loop.call_soon(on_acknowledged, mid, _SUCCESS)
 
         def send_ping() -> Any:
-            self._pings.append((self.progress(), self._loop.create_future()))
+            self._pings.append((self.totals(), self._loop.create_future()))
             return paho.Client._send_pingreq(client)
 
         def unsubscribed(_client: Any, _data: Any, mid: int, *_: Any) -> None:
@@ -367,15 +367,17 @@ class MqttConnection:
         """The received messages that are still to be acknowledged."""
         return self._packet_ids - self.acknowledged
 
-    def progress(self) -> Progress:
+    def totals(self) -> ConnectionTotals:
         """Return the present totals."""
         now_s = time.monotonic()
-        return Progress(now_s, self.messages, self._packet_ids, self.size, self.acknowledged)
+        return ConnectionTotals(
+            now_s, self.messages, self._packet_ids, self.size, self.acknowledged
+        )
 
     def _send_ping(self) -> asyncio.Future[int]:
         """Send a ping that does not start paho's timeout for the keep-alive."""
         response = self._loop.create_future()
-        self._pings.append((self.progress(), response))
+        self._pings.append((self.totals(), response))
         self.client._packet_queue(_NO_TYPE, bytes([_PINGREQ << 4, 0]), _NO_PACKET_ID, _QOS_0)
         return response
 

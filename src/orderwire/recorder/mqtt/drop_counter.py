@@ -23,6 +23,8 @@ _LOG = logging.getLogger(__name__)
 
 DROPPED = "$SYS/broker/publish/messages/dropped"
 UPTIME = "$SYS/broker/uptime"
+REPORT_S = 12.5
+"""By default, Mosquitto reports every 11 s."""
 _SECONDS = re.compile(rb"([0-9]{1,12}) seconds")
 
 
@@ -43,6 +45,8 @@ class DropCounter:
         self._is_allowed = True
         self._count: bytes | None = None
         self._uptime_s: int | None = None
+        self._started_s = math.inf
+        """The server has started by this time."""
         self._reported = asyncio.Event()
         """Set by each report, and by the end of the connection."""
 
@@ -70,7 +74,6 @@ class DropCounter:
 
     async def _subscribe(self, connection: MqttConnection) -> None:
         self._disconnect()
-        self._count = self._uptime_s = None
         await connection.open()
         for topic in DROPPED, UPTIME:
             await connection.subscribe_one(topic, qos=0, keeps_flag=False)
@@ -84,11 +87,18 @@ class DropCounter:
     def _receive(self, message: MqttMessage) -> None:
         if message.topic == UPTIME and (seconds := _SECONDS.fullmatch(message.payload)):
             self._uptime_s = int(seconds[1])
+            self._started_s = time.monotonic() - self._uptime_s + 1  # it counts whole seconds
             self._reported.set()
         elif message.topic == DROPPED:
             if not message.retain and message.payload not in (self._count, b"0"):
                 self.rose_s = time.monotonic()
             self._count = message.payload
+
+    async def has_run_since(self, time_s: float) -> bool:
+        """Return whether the uptime shows that the server has not restarted after a time."""
+        if self._started_s >= time_s:  # the retained uptime is that of the last report
+            await self.wait_for_report(REPORT_S)
+        return self.is_open and self._started_s < time_s
 
     async def wait_closed(self) -> None:
         """Wait until the counter's connection has failed."""
@@ -116,6 +126,7 @@ class DropCounter:
         self._disconnect()
 
     def _disconnect(self) -> None:
+        self._count = self._uptime_s = None
         self.since_s = math.inf
         if self._connection is not None:
             self._connection.close()

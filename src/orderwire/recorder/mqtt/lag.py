@@ -8,7 +8,7 @@ was not full if nothing was in flight, if less was than at the ping before, or i
 without an acknowledgement.
 
 The messages between two such pings are a `QueueSpan`. The queue never held more of them at once.
-If the last such ping is over `LATE_S` old, arriving messages may have waited for that long. A link
+If the last such ping is over `BEHIND_S` old, arriving messages may have waited that long. A link
 that loses only the pings delays nothing, so that also needs a late response, a silence or a rush.
 """
 
@@ -18,10 +18,12 @@ from typing import NamedTuple
 
 from orderwire.base import NS_PER_S
 from orderwire.net.clock import GroupClock
-from orderwire.recorder.mqtt.connection import MqttConnection, Progress
+from orderwire.recorder.mqtt.connection import ConnectionTotals, MqttConnection
 
-LATE_S = 2.0
-"""A message that may have waited for longer is marked."""
+BEHIND_S = 5.0
+"""A message that may have waited for longer is marked. A busy machine causes shorter delays."""
+CAUGHT_UP_S = 2.0
+"""The same limit after an absence, and once the bridge is behind."""
 PING_INTERVAL_S = 0.5
 RUSH_BYTES = 64 << 10
 """If this much arrives before a response, the link is congested."""
@@ -41,8 +43,8 @@ class QueueSpan(NamedTuple):
 
 
 class _Response(NamedTuple):
-    sent: Progress
-    received: Progress
+    sent: ConnectionTotals
+    received: ConnectionTotals
     unacknowledged: int
 
 
@@ -50,7 +52,7 @@ class ServerLag:
     """Follows the connections of one run. Times are values of `time.monotonic()`.
 
     Attributes:
-        is_behind (bool): Whether the messages that arrive now may have waited for over `LATE_S`.
+        is_behind (bool): Whether the messages that arrive now may have waited for too long.
         empty_s (float): The messages that were published before this time have arrived.
         follows_stop (bool): Whether the queue may still have messages from before this run.
         heard_s (float): When a message or a response last arrived.
@@ -63,7 +65,7 @@ class ServerLag:
         self.is_behind = self.follows_stop = self._follows_absence = False
         self.empty_s = self.heard_s = time.monotonic()
         self._connection: MqttConnection | None = None
-        self._start = Progress(self.empty_s)
+        self._start = ConnectionTotals(self.empty_s)
         """The connection's totals at `empty_s`."""
         self._undecided: _Response | None = None
         """The last response, if the window may have been full."""
@@ -79,7 +81,7 @@ class ServerLag:
         self._count_suspension()
         self._connection = connection
         connection.on_ping_response = self._on_response
-        self._start = connection.progress()
+        self._start = connection.totals()
         self._follows_absence = True
         self._pinged_at = 0
         self._undecided = None
@@ -92,7 +94,7 @@ class ServerLag:
     def disconnect(self) -> None:
         """Report the span that the connection's end has cut short."""
         if (connection := self._connection) is not None:
-            self._on_span(self._span(connection.progress(), has_ended=False))
+            self._on_span(self._span(connection.totals(), has_ended=False))
             if not self.is_behind and self._undecided is None:
                 self.empty_s = max(self.empty_s, self.heard_s - PING_INTERVAL_S)
             self._connection = None
@@ -100,16 +102,20 @@ class ServerLag:
     @property
     def is_settled(self) -> bool:
         """Whether nothing suggests that messages are waiting."""
-        if self.is_behind or time.monotonic() > self.empty_s + LATE_S:
+        if self.is_behind or time.monotonic() > self.empty_s + CAUGHT_UP_S:
             return False
         received = self._connection.messages if self._connection else self._start.messages
         return received - self._start.messages < 2 * self._messages_per_ping
+
+    @property
+    def _limit_s(self) -> float:
+        return CAUGHT_UP_S if self.is_behind or self._follows_absence else BEHIND_S
 
     def tick(self) -> None:
         """Call this every `PING_INTERVAL_S`."""
         self._count_suspension()
         if self._connection is not None:
-            self._on_span(self._span(self._connection.progress(), has_ended=False))
+            self._on_span(self._span(self._connection.totals(), has_ended=False))
             self._ping()
 
     def on_read(self) -> None:
@@ -121,8 +127,8 @@ class ServerLag:
         has_grown = last is not None and connection.unacknowledged > last.unacknowledged
         if last is not None and has_grown and connection.acknowledged == last.sent.acknowledged:
             self._on_empty(last, now_s)
-        if not self.is_behind and now_s > self.empty_s + LATE_S:
-            was_silent = now_s > self.heard_s + LATE_S - PING_INTERVAL_S
+        if not self.is_behind and now_s > self.empty_s + self._limit_s:
+            was_silent = now_s > self.heard_s + self._limit_s - PING_INTERVAL_S
             self.is_behind = was_silent or connection.size - self._start.size > RUSH_BYTES
         self.heard_s = now_s
         if self.is_behind or connection.messages - self._pinged_at >= self._messages_per_ping:
@@ -137,16 +143,16 @@ class ServerLag:
         if self._connection is not None and self._connection.ping_unless_waiting():
             self._pinged_at = self._connection.messages
 
-    def _on_response(self, sent: Progress, unacknowledged: int) -> None:
+    def _on_response(self, sent: ConnectionTotals, unacknowledged: int) -> None:
         if (connection := self._connection) is None:
             return
-        response = _Response(sent, connection.progress(), unacknowledged)
+        response = _Response(sent, connection.totals(), unacknowledged)
         self.heard_s = now_s = response.received.time_s
         if unacknowledged < (self._undecided.unacknowledged if self._undecided else 1):
             self._on_empty(response, now_s)
         else:
             self._undecided = response
-            self.is_behind |= now_s > self.empty_s + LATE_S
+            self.is_behind |= now_s > self.empty_s + self._limit_s
         has_made_space = connection.acknowledged > sent.acknowledged
         if has_made_space if self._undecided else self.is_behind:  # a further ping can show more
             self._ping()
@@ -155,12 +161,12 @@ class ServerLag:
         span = self._span(response.received, has_ended=True)
         self._start = response.sent
         self.empty_s = max(self.empty_s, response.sent.time_s)
-        self.is_behind = now_s > self.empty_s + LATE_S
+        self.is_behind = now_s > self.empty_s + self._limit_s
         self.follows_stop = self._follows_absence = False
         self._undecided = None
         self._on_span(span)
 
-    def _span(self, end: Progress, *, has_ended: bool) -> QueueSpan:
+    def _span(self, end: ConnectionTotals, *, has_ended: bool) -> QueueSpan:
         start = self._start
         return QueueSpan(
             since_s=self.empty_s,

@@ -23,10 +23,8 @@ from orderwire.recorder.mqtt.server_queue import ServerQueue
 from orderwire.recorder.report import Report
 from orderwire.records.status.records import SERVER_QUEUE
 
-REPORT_S = 75.0
-"""How long the counter's next report may take."""
-STOP_S = 12.5
-"""The same at a stop. By default, Mosquitto reports every 11 s."""
+WAIT_S = 75.0
+"""How long a running bridge waits for the counter's next report."""
 WINDOW_MIN = 20
 """Mosquitto's default in-flight window for MQTT 3.1.1. It drops nothing with fewer messages."""
 SOCKET_BYTES = 256 << 10
@@ -92,7 +90,7 @@ class Overflows:
             await self._has_suspects.wait()
             await self._counter.has_tried.wait()
             self._has_suspects.clear()
-            await self.decide(REPORT_S)
+            await self.decide(WAIT_S)
 
     async def decide(self, timeout_s: float) -> None:
         """Wait for the counter's next report, and decide the present spans."""

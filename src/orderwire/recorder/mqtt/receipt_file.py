@@ -1,8 +1,8 @@
 """The file of a session's `Receipts`.
 
-After `HEADER`, it has a frame with a `Snapshot`, and then one for each `Batch`. A frame is the
-length and the CRC-32 of its content, followed by that content as MessagePack. Batches are not
-synced, so they survive a kill but not a power cut.
+After `HEADER`, it has a frame with a `ReceiptSnapshot`, and then one for each `ReceiptBatch`. A
+frame is the length and the CRC-32 of its content, followed by that content as MessagePack. Batches
+are not synced, so they survive a kill but not a power cut.
 """
 
 import struct
@@ -24,7 +24,7 @@ _FRAME = struct.Struct("<II")
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Snapshot(msgspec.Struct):
+class ReceiptSnapshot(msgspec.Struct):
     """What is known about a session. A receipt is an unsigned little-endian integer of 64 bits."""
 
     client_id: str = ""
@@ -44,7 +44,7 @@ class Snapshot(msgspec.Struct):
     """The receipts of the messages that a killed run has not stored, or may not have."""
 
 
-class Batch(msgspec.Struct, array_like=True, gc=False):
+class ReceiptBatch(msgspec.Struct, array_like=True, gc=False):
     """Further receipts, with the places to which their messages were written."""
 
     receipts: bytes
@@ -74,7 +74,7 @@ class ReceiptFile:
         """False if it is time for `replace`."""
         return self.is_open and self._appended_bytes < APPENDED_BYTES_MAX
 
-    def read(self) -> tuple[Snapshot, list[Batch], int] | None:
+    def read(self) -> tuple[ReceiptSnapshot, list[ReceiptBatch], int] | None:
         """Return the content and its Unix time in ms, or `None` if this session has no file."""
         if not self.path.exists():
             return None
@@ -82,15 +82,15 @@ class ReceiptFile:
         frames = [*_frames(content)] if content.startswith(HEADER) else []
         if not frames:
             raise OSError("it is corrupt, or from a later release")
-        snapshot = msgspec.msgpack.decode(frames[0], type=Snapshot)
+        snapshot = msgspec.msgpack.decode(frames[0], type=ReceiptSnapshot)
         if snapshot.client_id != self.client_id:
             return None
         if len(content) != len(HEADER) + sum(_FRAME.size + len(each) for each in frames):
             snapshot.is_complete = False
-        decode = msgspec.msgpack.Decoder(Batch).decode
+        decode = msgspec.msgpack.Decoder(ReceiptBatch).decode
         return snapshot, [*map(decode, frames[1:])], self.path.stat().st_mtime_ns // NS_PER_MS
 
-    def replace(self, snapshot: Snapshot, batch: Batch, *, is_last: bool) -> None:
+    def replace(self, snapshot: ReceiptSnapshot, batch: ReceiptBatch, *, is_last: bool) -> None:
         """Write the file again, and keep it open unless this `is_last`."""
         # After a power cut, an earlier run's closed file must not return.
         sync = is_last or not self.is_open
@@ -102,7 +102,7 @@ class ReceiptFile:
             self._appending = FileIO(self.path, "a")
             self._appended_bytes = 0
 
-    def append(self, batch: Batch) -> None:
+    def append(self, batch: ReceiptBatch) -> None:
         """Add a batch with one system call."""
         assert self._appending is not None
         frame = _frame(batch)
@@ -117,7 +117,7 @@ class ReceiptFile:
             self._appending = None
 
 
-def _frame(content: Snapshot | Batch) -> bytes:
+def _frame(content: ReceiptSnapshot | ReceiptBatch) -> bytes:
     data = _encode(content)
     return _FRAME.pack(len(data), zlib.crc32(data)) + data
 

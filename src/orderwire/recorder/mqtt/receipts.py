@@ -29,7 +29,7 @@ from orderwire.base.parsing import UNREADABLE
 from orderwire.net.clock import GroupClock
 from orderwire.recorder.mqtt.connection import RECEIVE_MAX
 from orderwire.recorder.mqtt.packets import PACKET_IDS, MqttMessage
-from orderwire.recorder.mqtt.receipt_file import Batch, ReceiptFile, Snapshot
+from orderwire.recorder.mqtt.receipt_file import ReceiptBatch, ReceiptFile, ReceiptSnapshot
 from orderwire.spool.earlier_streams import Place
 
 _LOG = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ SKIPPED_IDS_MAX = 16
 _CRC_BITS = 32
 
 
-class Verdict(Enum):
+class RepeatVerdict(Enum):
     """Whether a message is already stored."""
 
     NEW = auto()
@@ -69,7 +69,7 @@ class Receipts:
         self.is_resuming = False
         self.count = 0
         self._file: ReceiptFile | None = None
-        self._state = Snapshot()
+        self._state = ReceiptSnapshot()
         """Its `stored` is only current while it is being saved."""
         self._receipts = array("Q")
         """Of the messages that are stored, or that this run is storing. Oldest first."""
@@ -120,14 +120,14 @@ class Receipts:
 
     def clear(self) -> None:
         """Forget all messages, because the server cannot repeat any of them."""
-        self._state = Snapshot(is_complete=True, ids_ascend=self._state.ids_ascend)
+        self._state = ReceiptSnapshot(is_complete=True, ids_ascend=self._state.ids_ascend)
         del self._receipts[:], self._places[:]
         self._unsaved = 0
         self.is_resuming = False
         self._drop_index()
         self._rewrite()
 
-    def judge(self, message: MqttMessage) -> Verdict:
+    def judge(self, message: MqttMessage) -> RepeatVerdict:
         """Call this for a message with a packet id, if it has DUP or `is_resuming` is set."""
         state = self._state
         receipt = _receipt_of(message)
@@ -136,26 +136,26 @@ class Receipts:
         self._seen_id = message.mid
         if message.dup and receipt in state.unstored:
             state.unstored.remove(receipt)
-            return Verdict.NEW
+            return RepeatVerdict.NEW
         verdict = self._verdict(message, receipt)
-        if verdict is Verdict.NEW:
+        if verdict is RepeatVerdict.NEW:
             state.last_id = message.mid
         return verdict
 
-    def _verdict(self, message: MqttMessage, receipt: int) -> Verdict:
+    def _verdict(self, message: MqttMessage, receipt: int) -> RepeatVerdict:
         state = self._state
         ahead = (message.mid - state.last_id) % PACKET_IDS
         is_vouched = not message.dup or (state.is_complete and receipt not in state.doubtful)
         if state.ids_ascend is False:
             is_known = message.dup and self._is_latest(receipt)
-            return Verdict.NEW if is_vouched and not is_known else Verdict.UNCERTAIN
+            return RepeatVerdict.NEW if is_vouched and not is_known else RepeatVerdict.UNCERTAIN
         is_recent = not 0 < ahead <= PACKET_IDS // 2
         continues = ahead == 1 or not (is_recent or self.is_resuming)
         if continues and is_vouched and not self._has_gone_back:
             self.end_repeats()
-            return Verdict.NEW
+            return RepeatVerdict.NEW
         if self._is_latest(receipt) and message.dup and is_recent:
-            return Verdict.REPEAT if state.ids_ascend else Verdict.UNCERTAIN
+            return RepeatVerdict.REPEAT if state.ids_ascend else RepeatVerdict.UNCERTAIN
         # Some servers begin each connection with id 1.
         has_jumped = message.mid != 1 and not 0 < ahead <= SKIPPED_IDS_MAX
         may_be_forgotten = state.has_forgotten and has_jumped and is_vouched
@@ -163,8 +163,8 @@ class Receipts:
             may_be_forgotten and (message.dup or self._may_have_crashed or self._has_gone_back)
         ):
             self._has_gone_back = True
-            return Verdict.UNCERTAIN
-        return Verdict.NEW if is_vouched else Verdict.UNCERTAIN
+            return RepeatVerdict.UNCERTAIN
+        return RepeatVerdict.NEW if is_vouched else RepeatVerdict.UNCERTAIN
 
     def _is_latest(self, receipt: int) -> bool:
         """Bring the index up to date, and return whether a receipt is the last one of its id."""
@@ -218,10 +218,10 @@ class Receipts:
             self._drop_index()
             self._rewrite()
 
-    def _batch(self, added: int, waiting: int) -> Batch:
+    def _batch(self, added: int, waiting: int) -> ReceiptBatch:
         receipts = self._receipts[len(self._receipts) - added :].tobytes()
         places = self._places[len(self._places) - added :]
-        return Batch(receipts, places, waiting, self._state.last_id, self._state.ids_ascend)
+        return ReceiptBatch(receipts, places, waiting, self._state.last_id, self._state.ids_ascend)
 
     def _append(self, added: int, waiting: int) -> None:
         assert self._file is not None
@@ -270,7 +270,7 @@ class Receipts:
         there is no file.
         """
         self._file = file
-        self._state = Snapshot(is_complete=was_acknowledged)
+        self._state = ReceiptSnapshot(is_complete=was_acknowledged)
         self._receipts = array("Q")
         self._drop_index()
         try:

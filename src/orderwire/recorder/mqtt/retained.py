@@ -7,7 +7,8 @@ again.
 
 Any other replayed value is written with a mark, because its age is unknown. It may be a reading
 that the bridge has missed, so it is never dropped. But a server that has crashed replays the values
-of its last save. If that is possible and the topic has had the value before, it is `SUPERSEDED`.
+of its last save. If that is possible and the topic has had the value before, it is `SUPERSEDED`,
+unless `EarlierValues` finds that the server has not restarted.
 
 A replay at QoS 1 passes through the session's queue, which drops the excess. A new MQTT 5 session
 therefore subscribes at QoS 0 first. After a resumed session or a long replay, a `RetainedSnapshot`
@@ -19,6 +20,7 @@ import asyncio
 import contextlib
 import hashlib
 import logging
+import math
 import secrets
 import time
 from collections import Counter, deque
@@ -81,6 +83,8 @@ class Values:
         self._path: Path | None = None
         self._pairs = 0
         """The pairs in the file, once this run has written to it."""
+        self.loaded_s = math.inf
+        """The `time.monotonic()` at which the loaded file was last written, if there was one."""
 
     def _digests(self, message: MqttMessage) -> tuple[bytes, bytes]:
         properties = repr(message.properties).encode() if message.properties else b""
@@ -121,6 +125,9 @@ class Values:
         try:
             for topic, value in _pairs_of(_read(path)):
                 self._change(topic, value)
+            if self._values:
+                age_s = time.time() - path.stat().st_mtime
+                self.loaded_s = time.monotonic() - age_s if age_s >= 0 else -math.inf
         except OSError as error:
             self._fail(error)
 

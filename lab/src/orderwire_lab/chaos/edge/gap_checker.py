@@ -17,7 +17,7 @@ the missing messages to their counts. A violation names one of these rules:
 - `gap-duplicate`: A message with several rows lies in a `duplicate` gap, or with DDS in an
   `unknown` one. Each `duplicate` gap has such a message, unless it follows a kill, a fault of the
   spool or a change of the patterns, after which an MQTT bridge may be unable to tell.
-- `gap-late`: An MQTT message whose row is over 5 s late lies in a `late` or `unknown` gap.
+- `gap-late`: An MQTT message whose row is over 8 s late lies in a `late` or `unknown` gap.
 - `gap-stopped`: A `stopped` gap contains a boot of its host.
 - `gap-vague`: A `lost` gap begins and ends within 8.5 s of a missing message or an adjacent row, or
   at a start or end of its bridge. Its start may be open only on a site whose clock was wrong.
@@ -69,7 +69,7 @@ _DELAY_S = 600.0
 """A row that is further from its publication has the time of another clock."""
 _STALL_S = 3.0
 """/readyz reports a stall after this long."""
-_QUEUED_S = 2.0
+_QUEUED_S = 5.0
 """An MQTT bridge marks the messages that have waited for longer."""
 _MAYBE_REPEATED = "maybe_repeated"
 _START_S = 10.0
