@@ -41,7 +41,8 @@ def nothing_is_missing(day):
 
 
 def last_value(day, topic):
-    [(number, text)] = day.ask(f"SELECT number, text FROM plant_last WHERE topic = '{topic}'")
+    where = f"topic = '{topic}' AND tag <> 'Time'"
+    [(number, text)] = day.ask(f"SELECT number, text FROM plant_last WHERE {where}")
     return text or number
 
 
@@ -72,9 +73,10 @@ def a_gateway_forwards_old_readings(day):
 
 
 def the_link_loses_acknowledgements_and_breaks(day, is_bridge_killed):
-    """Each part sends the same message."""
-    site, before = day.site, day.count(PARTS)
-    day.publish(*[bare(PARTS, 1)] * 5)
+    """Each part sends the same message. A relay returns to an earlier state during the break."""
+    site, before, switched = day.site, day.count(PARTS), day.count(RELAY)
+    states = [bare(RELAY, state, qos=0, retain=True) for state in ("OFF", "ON", "OFF")]
+    day.publish(*[bare(PARTS, 1)] * 5, *states[:2])
     site.link.loses_acknowledgements = True
     day.publish(*[bare(PARTS, 1)] * 15)
     wait(site.up, lambda: day.count(PARTS) == before + 20)
@@ -82,9 +84,11 @@ def the_link_loses_acknowledgements_and_breaks(day, is_bridge_killed):
     wait(site.up, lambda: not site.is_ready("bridge"))
     if is_bridge_killed:
         site.kill_bridge()
-    day.publish(*[bare(PARTS, 1)] * 5)
+    day.publish(*[bare(PARTS, 1)] * 5, states[2])
     site.link.heal()
+    wait(site.up, lambda: day.count(RELAY) == switched + 3)
     gaps = day.check_rows()
+    assert last_value(day, RELAY) == "OFF"
     assert day.count(PARTS) == before + 25
     assert "duplicate" not in {each.state for each in gaps}
 

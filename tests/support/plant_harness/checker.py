@@ -5,8 +5,8 @@ Each reading is one row, with its time and its device. Only these departures are
 - A reading is missing, and a `lost` or `unknown` gap covers its publication.
 - A row without a time of its own is over `DELAY_MAX` late. It is then `queued` or bad, and a `late`
   gap covers its publication.
-- A retained value is `replayed`, and a `lost`, `unknown` or `late` gap covers its publication.
-  Its record cannot confirm a local time, which then stays a row of the tag `Time`.
+- A retained value is `replayed` or `superseded`, and a `lost`, `unknown` or `late` gap covers its
+  publication. Its record cannot confirm a local time, which then stays a row `Time`.
 - A row is `maybe_repeated`, and a `duplicate` gap covers its arrival.
 - A row is `ambiguous_time`, and at most an hour off.
 """
@@ -111,7 +111,7 @@ def _is_listed(gaps, states, start, end):
 def _is_row_of(stored, meant, batch, gaps):
     """Compare the time and the quality of a row and a reading that have the same value."""
     at, quality = stored.row.time, stored.row.quality
-    if quality == "replayed" and meant.quality is None:
+    if quality in ("replayed", "superseded") and meant.quality is None:
         is_listed = _is_listed(gaps, (*_MISSING, "late"), batch.start, batch.end)
         return is_listed and at in (meant.time, None)
     if at is None:
