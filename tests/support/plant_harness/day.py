@@ -20,7 +20,7 @@ from plant_harness.checker import (
 from plant_harness.dashboard import METER, Dashboard, charted_series, copy_views, mixed_panels
 from plant_harness.site import Site, until, wait
 
-ROUNDS = 6
+ROUNDS = 7
 _MARKER = "plant/batches"
 
 

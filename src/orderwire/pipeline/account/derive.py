@@ -13,6 +13,7 @@ from orderwire.pipeline.account.report import Assumption, Coverage, GapReport
 from orderwire.pipeline.account.sources import SourceAccount
 from orderwire.pipeline.account.topics import IngestedSamples, TopicAccount
 from orderwire.pipeline.sequences.spans import NO_TIME, Numbers, Series, Span, has_expired, joined
+from orderwire.records.bridged import MQTT
 from orderwire.records.status.gaps import Gap, kept_patterns
 from orderwire.records.status.runs import StatusSource
 
@@ -138,6 +139,15 @@ def _with_publishers(
     return [gap for own in by_source.values() for gap in own]
 
 
+def _is_mqtt(source: StatusSource) -> bool:
+    return any(run.identity.kind in MQTT.bridges for run in source.current)
+
+
+def _vouched_ns(source: StatusSource) -> int:
+    """Return the end of an MQTT bridge's account. Later rows cannot show that none was dropped."""
+    return (max(run.covered_ns for run in source.runs) // NS_PER_MS + 1) * NS_PER_MS - 1
+
+
 def _coverage(
     ingested: Iterable[IngestedSamples], gaps: Sequence[Gap], sources: Sequence[StatusSource]
 ) -> tuple[Coverage, ...]:
@@ -164,6 +174,10 @@ def _coverage(
             key = gap.source, gap.topic
             counts[key][gap.state] += gap.count
             times[key] += [time for time in (gap.start_ns, gap.end_ns) if time is not None]
+    vouched = {each.name: _vouched_ns(each) for each in sources if _is_mqtt(each)}
+    for key, known in times.items():
+        if key[0] in vouched:
+            times[key] = [min(time, vouched[key[0]]) for time in known]
     return tuple(
         Coverage(
             source=source,

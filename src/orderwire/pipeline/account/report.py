@@ -54,7 +54,7 @@ class Coverage(msgspec.Struct, frozen=True, kw_only=True):
     table: str = ""
     start_ns: int | None
     end_ns: int | None
-    """The last sample or status. The account says nothing about later times."""
+    """The last status or, except with MQTT, sample. The account says nothing about later times."""
     announced: int
     rows: int
     """Samples that were ingested, even if an upsert or a transform has left no row of them."""

@@ -159,6 +159,19 @@ def test_removal_by_age_does_not_hide_a_long_interval_of_lost_runs(plant):
     assert found(plant) == [("unknown", None, "stopped", 1, 10**6)]
 
 
+def test_an_mqtt_bridges_later_rows_do_not_extend_its_account(plant):
+    """After a burst, the bridge does not know yet whether its server has dropped messages."""
+    bridge = Recorder(plant)
+    bridge.write(1, 30)
+    bridge.announce(1, until=10, kind="mqtt")
+    plant.ingest()
+    [coverage] = find_gaps(Lake(plant.root)).coverage
+    assert (coverage.rows, coverage.end_ns // 10**6) == (2, at(10) // 10**6)
+    assert "after_account" in [
+        gap["reason"] for gap in gaps(plant, *window(15, 20), status=1)["gaps"]
+    ]
+
+
 def test_marked_messages_are_late_or_duplicate_until_they_are_explained(plant, tmp_path):
     marked = [
         Drop("", "queued_in_stop", at(999), at(1_001), None),
