@@ -35,7 +35,11 @@ SUPERSEDED = b"superseded"
 Such a value may come from a server that has crashed, so it replaces no current value.
 """
 QUEUED_HEADER = "mqtt-queued"
-"""Is `1` if a message waited in its server's queue, so it was published before its record time."""
+"""Marks a message that waited in its server's queue, and has its longest possible wait.
+
+That is a decimal number of whole seconds before the record's time, or `WAIT_UNKNOWN`.
+"""
+WAIT_UNKNOWN = b"unknown"
 REPEAT_HEADER = "mqtt-repeat"
 """Is `1` if a message may repeat one that is already stored."""
 LATCHED_DEPTH_MAX = 256

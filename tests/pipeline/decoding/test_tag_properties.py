@@ -17,7 +17,8 @@ KEYS = (
     ("n", "bn", "v", "bv", "t", "bt", "s", "vs", "bu", "u", "bver"),
     ("Messages", "Payload", "DataSetWriterId", "Value", "Status", "SourceTimestamp", "Timestamp"),
     ("NodeId", "EndpointUrl", "Value", "UaType", "StatusCode", "Status", "Timestamp"),
-    ("a", "time", "Time", "ts", "date", "params", "last_seen"),
+    ("a", "time", "Time", "ts", "date", "params", "last_seen", "created_at"),
+    ("name", "tags", "fields", "timestamp", "metrics"),
     ("a", "model", "id", "channel", "device_id", "time"),
 )
 LEAVES = (
@@ -47,7 +48,7 @@ OPTIONS = (
         "tag_list": ("path=a,name=a,value=b,quality=b",),
     },
 )
-HEADERS = ({}, {"mqtt-queued": b"1"}, {"mqtt-replayed": b"1"})
+HEADERS = ({}, {"mqtt-queued": b"1200"}, {"mqtt-replayed": b"1"})
 
 
 def document(random, keys, depth):

@@ -94,6 +94,67 @@ def test_senml_records_of_one_name_differ_by_their_units():
     assert rows(resolved) == expected[:3]
 
 
+def test_a_list_of_timed_samples_has_a_tag_per_field():
+    samples = [{"ts": AT.timestamp() * 1_000, "v": 1}, {"ts": LATER.isoformat(), "v": 2}]
+    assert rows(samples) == [Row("v", 1, None, AT), Row("v", 2, None, LATER)]
+    assert rows(samples[:1]) == rows(samples[0])
+    assert rows({"device": "a", "readings": samples, "rssi": -60}, "gateway") == [
+        Row("readings.v{device=a}", 1, None, AT),
+        Row("readings.v{device=a}", 2, None, LATER),
+        Row("rssi{device=a}", -60),
+    ]
+    assert rows({"timestamp": LATER.isoformat(), "log": samples[:1], "rssi": -60}) == [
+        Row("log.v", 1, None, AT),
+        Row("rssi", -60, None, LATER),
+    ]
+
+
+def test_samples_of_different_things_do_not_share_a_series():
+    def pair(key, second_time):
+        return [{key: 7, "ts": ISO, "v": 1}, {key: 8, "ts": second_time.isoformat(), "v": 2}]
+
+    assert rows(pair("sensor_id", LATER), "sensors") == [
+        Row("v{sensor_id=7}", 1, None, AT),
+        Row("v{sensor_id=8}", 2, None, LATER),
+    ]
+    for key, at in ("sensor_id", LATER), ("id", LATER), ("tagName", LATER), ("phase", AT):
+        found = [row for row in rows(pair(key, at)) if row.tag.endswith("v")]
+        assert found == [Row("value[0].v", 1, None, AT), Row("value[1].v", 2, None, at)]
+
+
+@pytest.mark.parametrize(
+    ("name", "times", "quality"),
+    [
+        ("rxInfo", [ISO], None),
+        ("forecast", [ISO, "2026-03-02T10:00:00Z"], None),
+        ("forecast", ["2026-03-02 08:00", "2026-03-02 10:00"], None),
+        ("laps", [61, 62], None),
+        ("log", ["2026-03-02 08:00", "2026-03-02 08:30"], "ambiguous_time"),
+        ("log", ["1970-01-01T00:00:09Z", ISO], "ambiguous_time"),
+    ],
+)
+def test_any_other_list_keeps_its_positions_and_is_marked_if_it_is_old(name, times, quality):
+    found = rows({name: [{"time": each, "v": 1} for each in times], "n": 1})
+    tags = [f"{name}[{index}].{key}" for index in range(len(times)) for key in ("time", "v")]
+    expected = [*((tag, None, quality) for tag in tags), ("n", None, None)]
+    assert [(row.tag, row.time, row.quality) for row in found] == expected
+
+
+def test_telegrafs_json_has_the_tags_of_its_line_protocol():
+    sent = int(AT.timestamp())
+    fields = {"used": 1, "is up": True, "mode": "rw"}
+    metrics = [
+        {"fields": fields, "name": "disk", "tags": tags, "timestamp": sent}
+        for tags in ({"path": "/d1", "host": "a"}, {})
+    ]
+    rest = f'used=1i,is\\ up=true,mode="rw" {sent}'
+    records = records_of([("t", f"disk,path=/d1,host=a {rest}\ndisk {rest}")])
+    expected = rows_by_offset(row_maker(records), [records])[0]
+    assert expected[0] == Row("disk.used{host=a,path=/d1}", 1, None, AT)
+    assert rows({"metrics": metrics}) == rows(metrics[0]) + rows(metrics[1]) == expected
+    assert rows(metrics[0] | {"tags": ["a"]})[0] == Row("fields.used", 1, None, AT)
+
+
 def test_senmls_version_belongs_to_no_sensor():
     expected = [Row("bver", 10), Row("a/x", 1)]
     assert rows([{"bn": "a/", "bver": 10}, {"n": "x", "v": 1}]) == expected

@@ -13,7 +13,8 @@ from orderwire.pipeline.decoding.notes import NoteKind, Remark
 NOW = datetime(2026, 3, 2, 11, tzinfo=UTC)
 """It is noon in Berlin."""
 S, HOUR, MINUTE = int(NOW.timestamp()), timedelta(hours=1), timedelta(minutes=1)
-QUEUED, REPEAT, REPLAYED = ({f"mqtt-{name}": b"1"} for name in ("queued", "repeat", "replayed"))
+REPEAT, REPLAYED = ({f"mqtt-{name}": b"1"} for name in ("repeat", "replayed"))
+QUEUED = {"mqtt-queued": b"unknown"}
 BERLIN = {"time_zone": "Europe/Berlin"}
 
 
@@ -31,7 +32,9 @@ def stored(payload, headers=None, recorded=NOW, topic="t", **options):
     return {row["tag"]: (row["_time"], row["quality"]) for row in table.to_pylist()}
 
 
-@pytest.mark.parametrize("name", ["timestamp", "Time", "ts", "@timestamp", "date_time", "time_utc"])
+@pytest.mark.parametrize(
+    "name", ["timestamp", "Time", "ts", "@timestamp", "date_time", "time_utc", "created_at"]
+)
 @pytest.mark.parametrize(
     "stated",
     ["2026-02-28T16:30:00+05:30", "2026-02-28T11:00:00Z", S - 172_800, f"{S - 172_800}000"],
@@ -50,7 +53,7 @@ def test_an_envelope_may_have_the_time():
         *({"time": each} for each in (12, 86_400_000, 1_234_567_890, 1_700_000_000, -S, 20260302)),
         *({"ts": each} for each in (S + 3_600, "2026-03-03T11:00:00Z", True, None, "", "11:00")),
         *({"Time": f"{year}-01-01T00:00:09{zone}"} for year in (1970, 2016) for zone in ("", "Z")),
-        *({name: S - 60} for name in ("last_seen", "uptime", "sunrise", "boot_time", "created_at")),
+        *({name: S - 60} for name in ("last_seen", "uptime", "sunrise", "boot_time")),
         {"date": "2026-03-02"},
         {"last_error": {"time": S - 60}},
         {"time": [S - 60]},
@@ -77,12 +80,13 @@ def test_a_payload_beyond_a_limit_has_its_time():
     ("clock", "headers", "time", "quality"),
     [
         ("11:59:00", None, NOW - MINUTE, None),
-        ("10:59:58", None, NOW, None),
-        ("04:00:00", None, NOW, None),
+        ("11:30:00", None, NOW, "ambiguous_time"),
+        ("10:59:58", None, NOW, "ambiguous_time"),
+        ("04:00:00", None, NOW, "ambiguous_time"),
         ("16:30:00", None, NOW, None),
         ("10:20:00", None, NOW, "ambiguous_time"),
-        ("10:20:00", QUEUED, NOW - 100 * MINUTE, "ambiguous_time"),
-        ("11:59:00", QUEUED, NOW - MINUTE, "ambiguous_time"),
+        ("10:20:00", QUEUED, NOW, "queued"),
+        ("11:59:00", QUEUED, NOW, "queued"),
         ("16:30:00", QUEUED, NOW, "queued"),
         ("10:20:00", REPLAYED, None, "replayed"),
     ],
@@ -92,10 +96,42 @@ def test_a_local_time_is_confirmed_by_its_record_or_marked(clock, headers, time,
     assert stored(payload, headers, **BERLIN)["v"] == (time, quality)
 
 
-def test_a_queued_local_time_needs_a_zone_and_is_trusted_once_it_is_named():
+@pytest.mark.parametrize(
+    ("clock", "wait", "age_s"),
+    [
+        ("11:59:45", b"20", 15),
+        ("11:56:00", b"20", 240),
+        ("12:04:00", b"20", -240),
+        ("11:36:00", b"1499", 1_440),
+        ("11:54:00", b"20", None),
+        ("10:59:45", b"20", None),
+        ("11:30:30", b"1499", None),  # half an hour behind, with a clock that is a little fast
+        ("12:04:50", b"1499", None),  # half an hour ahead, with a slow one
+        *(("11:59:45", wait, None) for wait in (b"1500", b"9" * 30, b"-1", b"\xff")),
+    ],
+)
+def test_a_queued_local_time_counts_if_no_other_zone_fits_its_wait(clock, wait, age_s):
+    payload = {"Time": f"2026-03-02T{clock}", "v": 1}
+    expected = (NOW, "queued") if age_s is None else (NOW - timedelta(seconds=age_s), None)
+    assert stored(payload, {"mqtt-queued": wait}, **BERLIN)["v"] == expected
+
+
+def test_a_date_and_a_time_of_day_are_joined():
+    payload = {"Date": "02.03.2026", "Time": "11:59:00", "v": 1}
+    assert stored(payload, **BERLIN) == {"v": (NOW - MINUTE, None)}
+    assert stored(payload | {"Date": "01.03.2026"}, **BERLIN)["v"] == (NOW, "ambiguous_time")
+    assert stored(payload | {"Time": S - 60}) == dict.fromkeys(("Date", "v"), (NOW - MINUTE, None))
+
+
+def test_a_time_of_creation_yields_to_any_other():
+    payload = {"created_at": S - 3_600, "v": 1}
+    assert stored(payload | {"measured_at": S - 60})["v"] == (NOW - MINUTE, None)
+    assert stored(payload | {"updatedAt": S - 60})["v"] == (NOW, None)
+
+
+def test_a_queued_local_time_is_trusted_once_it_is_named():
     payload = {"Time": "2026-03-02T10:00:00", "v": 1}
-    assert stored(payload, QUEUED)["v"] == (NOW, "queued")
-    assert stored(payload, QUEUED, time_zone="t=UTC")["v"] == (NOW - HOUR, "ambiguous_time")
+    assert stored(payload, QUEUED, **BERLIN)["v"] == (NOW, "queued")
     assert stored(payload, QUEUED, time_field=("Time",), **BERLIN) == {"v": (NOW - 2 * HOUR, None)}
 
 

@@ -18,7 +18,7 @@ from orderwire.pipeline.ingestion.history import matching
 from orderwire.records.records import RecordHeader, encode_header
 from orderwire.records.status.records import QUEUED, Drop
 
-WAITED = {"mqtt-queued": "1"}
+WAITED = {"mqtt-queued": "unknown"}
 
 
 class Bridge(Recorder):

@@ -115,7 +115,7 @@ def the_server_restarts_with_corrections(day, zeros, ahead):
     day.wait_for_a_failed_refresh()
     day.publish(bare(RELAY, "OFF", retain=True, qos=0), bare(OVEN, 202, qos=0))
     switched = [bare(HEATER, state) for state in ("OFF", "ON", "OFF")]
-    day.publish(*day.next_round(), *switched, reading(BRANCH, 1, day.began, WINNIPEG))
+    day.publish(*day.next_round(), *switched, reading(BRANCH, 1, datetime.now(UTC), WINNIPEG))
     start, end = (at.isoformat() for at in (day.began - 8 * MINUTE, day.began - 6 * MINUTE))
     day.erase(zeros, f"--start={start}", f"--end={end}")
     if not day.is_stock:

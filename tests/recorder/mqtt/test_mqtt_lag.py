@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 from types import SimpleNamespace
 
 import pytest
@@ -22,7 +23,8 @@ class Link:
 
     def __init__(self, monkeypatch):
         self.now_s = self.slept_s = 0.0
-        monkeypatch.setattr(lag, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+        clocks = SimpleNamespace(monotonic=lambda: self.now_s, time=lambda: 1_000 + self.now_s)
+        monkeypatch.setattr(lag, "time", clocks)
         monkeypatch.setattr(lag, "_suspended_s", lambda: self.slept_s)
         self.messages = self.size = self.acknowledged = self.unacknowledged = 0
         self.ping, self.spans = None, []
@@ -114,6 +116,21 @@ def test_the_time_of_a_suspend_counts(link):
     link.lag.disconnect()
     link.lag.connect(link)
     assert link.receive()
+
+
+@pytest.mark.parametrize(("saved_ms", "wait_s"), [(400_000, 600), (None, None), (2_000_000, None)])
+def test_the_wait_after_a_stop_is_known_only_from_the_previous_run(link, saved_ms, wait_s):
+    link.lag = lag.ServerLag(125, link.spans.append)
+    link.lag.resume(saved_ms)
+    link.lag.connect(link)
+    assert link.receive()
+    assert link.lag.earliest_s == (-math.inf if wait_s is None else -wait_s)
+    assert link.lag.earliest_ms == (wait_s and saved_ms)
+    link.acknowledge()
+    link.ping = None
+    link.wait(0.5)
+    link.respond()
+    assert link.lag.earliest_ms == 1_000_500
 
 
 @asynchronous

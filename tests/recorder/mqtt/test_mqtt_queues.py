@@ -51,6 +51,7 @@ def catch_up(site):
     [
         ("stop", (), [TRUST]),
         ("stop", STOCK, ["--protocol=3.1.1"]),
+        ("kill", STOCK, []),
         ("break", (), [TRUST]),
         ("stall", STOCK, []),
         ("pause", STOCK, ["--protocol=3.1.1"]),
@@ -58,16 +59,19 @@ def catch_up(site):
 )
 def test_messages_that_waited_are_marked_and_their_time_is_late(plant, absence, changes, options):
     site = plant(*changes, has_link=True)
+    began_s = time.time()
     site.start(*options)
-    {"stop": site.bridge.stop, "break": site.link.cut, "stall": site.link.stall}.get(absence, int)()
+    ends = {"stop": site.bridge.stop, "kill": site.kill}
+    (ends | {"break": site.link.cut, "stall": site.link.stall}).get(absence, int)()
     with suspended(site.bridge.process.pid) if absence == "pause" else nullcontext():
         sent_ns = time.time_ns()
         site.publish(range(300))
+        published_s = time.time()
         time.sleep(
             BEHIND_S if absence in ("stall", "pause") else CAUGHT_UP_S
         )  # the lateness itself
     site.link.heal()
-    if absence == "stop":
+    if absence in ends:
         site.start(*options)
     site.receive(300)
     catch_up(site)
@@ -76,6 +80,9 @@ def test_messages_that_waited_are_marked_and_their_time_is_late(plant, absence, 
     site.receive(301)
     _, report = site.stop()
     assert site.marked() == [*(f"{each} queued" for each in range(300)), "live"]
+    for record in site.records()[:300]:
+        earliest_s = record.timestamp()[1] / 1_000 - int(dict(record.headers())["mqtt-queued"])
+        assert began_s - 2 * BEHIND_S < earliest_s < published_s
     assert {(gap.reason, gap.is_failure) for gap in late(report)} == {("queued", True)}
     assert min(gap.start_ns for gap in late(report)) < sent_ns
     assert max(gap.end_ns for gap in late(report)) < live_ns

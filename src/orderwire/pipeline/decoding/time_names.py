@@ -4,8 +4,9 @@ import re
 
 DATES = ("date", "datum")
 CLOCKS = ("time", "zeit", "uhrzeit")
-PAST_EVENTS = ("lastchanged", "lastupdated", "lastseen", "createdat")
+PAST_EVENTS = ("lastchanged", "lastupdated", "lastseen")
 """They date a line of an export. In a message, they may be far older than its readings."""
+CREATION = "createdat"
 TIMES = (
     *("timestamp", "datetime", "sourcetimestamp", "tstamp", "timestring", "zeitstempel"),
     *DATES,
@@ -13,6 +14,7 @@ TIMES = (
     *("ts", "tst"),
     *PAST_EVENTS,
     *("measuredat", "eventtime", "timestampms", "receivedat", "unixtime", "epoch"),
+    CREATION,
 )
 """As `folded` spells them, the preferred one first."""
 _DECORATION = re.compile(r"\([^()]*\)|\[[^\[\]]*\]|utc$|[\W_]")

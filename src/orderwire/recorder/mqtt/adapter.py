@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from orderwire.base import NS_PER_S
+from orderwire.base import NS_PER_MS, NS_PER_S
 from orderwire.base.backoff import Backoff
 from orderwire.base.names import topic_name
 from orderwire.net.addresses import is_loopback, join_address
@@ -57,7 +57,7 @@ from orderwire.recorder.mqtt.server_queue import ServerQueue
 from orderwire.recorder.mqtt.sessions import MqttSessions
 from orderwire.recorder.mqtt.sparkplug import NAMESPACE, NodeSequences
 from orderwire.recorder.mqtt.subscription import MqttSubscription
-from orderwire.records.bridged import QUEUED_HEADER, REPEAT_HEADER, SUPERSEDED, VIA
+from orderwire.records.bridged import QUEUED_HEADER, REPEAT_HEADER, SUPERSEDED, VIA, WAIT_UNKNOWN
 from orderwire.records.durability import TransientLocal
 from orderwire.records.status.records import MAYBE_REPEATED, QUEUED, QUEUED_IN_STOP
 
@@ -78,7 +78,6 @@ SHARED_ROUTES_MAX = 8_192
 """Cached topics. In a shared Kafka topic, memory should not grow with their number."""
 PINGS_PER_QUEUE = 8
 """How often the server's queue is probed while as many messages arrive as it holds."""
-_QUEUED = {QUEUED_HEADER: b"1"}
 _REPEATED = {REPEAT_HEADER: b"1"}
 _WATCH_S = 1.0
 _TIMER_SLACK_S = 0.001
@@ -173,6 +172,8 @@ class MqttAdapter(Adapter):
         """Whether the incoming messages are logged, so that their times and losses matter."""
         self._marks: dict[str, bytes] = {}
         """The headers that the present message gets because it is late or may be a repeat."""
+        self._unwritten_since_s = -math.inf
+        """The messages that have arrived and are not written yet were published after this time."""
         self._queue = ServerQueue(self.report, queue_size)
         self._queue.use(protocols[0])
         self._batch_timer: asyncio.TimerHandle | None = None
@@ -253,8 +254,14 @@ class MqttAdapter(Adapter):
             # Reading has paused, and the last messages get their time only when they are written.
             waited_s = time.monotonic() - self._lag.heard_s
             if self._inbound.backlog and waited_s > BEHIND_S - PING_INTERVAL_S:
-                self._inbound.mark_backlog(_QUEUED)
-                self._report_marks(_QUEUED)
+                marks = self._queued_mark()
+                self._inbound.mark_backlog(marks)
+                self._report_marks(marks)
+
+    def _queued_mark(self) -> dict[str, bytes]:
+        """Return the header of a late message, which holds until `_watch_lag` would renew it."""
+        wait_s = time.monotonic() + BEHIND_S - self._unwritten_since_s
+        return {QUEUED_HEADER: b"%d" % math.ceil(wait_s) if wait_s < math.inf else WAIT_UNKNOWN}
 
     def _on_span(self, span: QueueSpan) -> None:
         self._overflows.add(span)
@@ -336,6 +343,7 @@ class MqttAdapter(Adapter):
             self._retained.may_be_outdated = True
             had_session = self._has_connected and lasts and bool(self.topics_in)
             self._queue.start_session(was_expected=had_session)
+            self._receipts.earliest_ms = time.time_ns() // NS_PER_MS
             self._receipts.clear()
             if self._is_recording:
                 await self._open_counter(connection)
@@ -436,6 +444,7 @@ class MqttAdapter(Adapter):
         file = ReceiptFile(path, self._server.client_id)
         can_resume = self.report.recording.can_resume
         await self._receipts.load(file, self._inbound.are_stored, was_acknowledged=can_resume)
+        self._lag.resume(self._receipts.earliest_ms)
         self._queue.resume(self._receipts.last_id if self._receipts.ids_ascend else None)
 
     async def _open(self, server: MqttServer) -> MqttConnection:
@@ -508,7 +517,9 @@ class MqttAdapter(Adapter):
         leaves_to_session = self._stopping and self._server.session_s
         may_take_shortcuts = connection.protocol is not Protocol.V311 and not self._echoes
         self._lag.on_read()
-        marks = _QUEUED if self._lag.is_behind else {}
+        if not inbound.backlog:
+            self._unwritten_since_s = self._lag.earliest_s
+        marks = self._queued_mark() if self._lag.is_behind else {}
         has_taken_shortcut = False
         received = receipts.count
         for message in messages:
@@ -722,12 +733,15 @@ class MqttAdapter(Adapter):
             due = self._due
             self._due = []
             received = self._receipts.count
+            # A stopping bridge leaves messages to the session, although they have arrived.
+            earliest_ms = self._receipts.earliest_ms if self._stopping else self._lag.earliest_ms
             with self.report.waiting(*_STALL):
                 await self._inbound.drain()
                 if self._connection is not None:
                     self._connection.resume()
                 if due:
                     await self._inbound.flush()
+                    self._receipts.earliest_ms = earliest_ms
                     self._receipts.save(stored_count=received)
                     self._retained.values.save(self.report.recording.stored_s)
             if connection is not None and not connection.closed.done():
@@ -758,11 +772,13 @@ class MqttAdapter(Adapter):
     async def stop_input(self) -> None:
         """Acknowledge all that has been written, so that the next run does not repeat it."""
         self._stopping = True
+        earliest_ms = self._lag.earliest_ms
         self._earlier.release([*self._earlier.held])
         for _ in range(2):  # the round in progress, and a whole one
             self._settled.clear()
             self._arrived.set()
             await self._settled.wait()
+        self._receipts.earliest_ms = earliest_ms
         if (connection := self._connection) is not None:
             await connection.sent()
             # The next run could not tell its first messages from these, if they get the same ids.

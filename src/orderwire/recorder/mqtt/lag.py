@@ -12,6 +12,7 @@ If the last such ping is over `BEHIND_S` old, arriving messages may have waited 
 that loses only the pings delays nothing, so that also needs a late response, a silence or a rush.
 """
 
+import math
 import time
 from collections.abc import Callable
 from typing import NamedTuple
@@ -73,6 +74,29 @@ class ServerLag:
         """The connection's total of messages at the last ping."""
         self._has_connected = False
         self._suspended_s = _suspended_s()
+        self._saved_ms: int | None = None
+        """The previous run's `earliest_ms`."""
+
+    def resume(self, saved_ms: int | None) -> None:
+        """Take the previous run's `earliest_ms`, unless the clock has gone back since."""
+        is_past = saved_ms is not None and saved_ms <= time.time() * 1_000
+        self._saved_ms = saved_ms if is_past else None
+
+    @property
+    def earliest_ms(self) -> int | None:
+        """The Unix time after which all messages that arrive from now on were published."""
+        if self.follows_stop or not self._has_connected:
+            return self._saved_ms
+        return int((time.time() - time.monotonic() + self.empty_s) * 1_000)
+
+    @property
+    def earliest_s(self) -> float:
+        """The same on the monotonic clock, or minus infinity if it is unknown."""
+        if not self.follows_stop:
+            return self.empty_s
+        if self._saved_ms is None:
+            return -math.inf
+        return self._saved_ms / 1_000 - time.time() + time.monotonic()
 
     def connect(self, connection: MqttConnection) -> None:
         """Follow a connection that is about to open."""

@@ -53,6 +53,8 @@ class ReceiptBatch(msgspec.Struct, array_like=True, gc=False):
     """All messages so far are stored, except perhaps this many of the last ones."""
     last_id: int
     ids_ascend: bool | None
+    earliest_ms: int | None = None
+    """The Unix time after which all messages that are not stored yet were published, if known."""
 
 
 class ReceiptFile:

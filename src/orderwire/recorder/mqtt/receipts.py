@@ -63,11 +63,13 @@ class Receipts:
     Attributes:
         is_resuming (bool): Whether a message without DUP may also be a repeat, and needs `judge`.
         count (int): The receipts that this run has added.
+        earliest_ms (int | None): See `ReceiptBatch`. The caller keeps it up to date.
     """
 
     def __init__(self) -> None:
         self.is_resuming = False
         self.count = 0
+        self.earliest_ms: int | None = None
         self._file: ReceiptFile | None = None
         self._state = ReceiptSnapshot()
         """Its `stored` is only current while it is being saved."""
@@ -221,7 +223,10 @@ class Receipts:
     def _batch(self, added: int, waiting: int) -> ReceiptBatch:
         receipts = self._receipts[len(self._receipts) - added :].tobytes()
         places = self._places[len(self._places) - added :]
-        return ReceiptBatch(receipts, places, waiting, self._state.last_id, self._state.ids_ascend)
+        state = self._state
+        return ReceiptBatch(
+            receipts, places, waiting, state.last_id, state.ids_ascend, self.earliest_ms
+        )
 
     def _append(self, added: int, waiting: int) -> None:
         assert self._file is not None
@@ -270,6 +275,7 @@ class Receipts:
         there is no file.
         """
         self._file = file
+        self.earliest_ms = None
         self._state = ReceiptSnapshot(is_complete=was_acknowledged)
         self._receipts = array("Q")
         self._drop_index()
@@ -289,6 +295,7 @@ class Receipts:
             del places[: len(places) - batch.waiting]
             state.last_id = batch.last_id
             state.ids_ascend = batch.ids_ascend
+            self.earliest_ms = batch.earliest_ms
         found = await are_stored([*filter(None, places)], written_ms)
         certain = len(receipts) - len(places)
         self._receipts = receipts[:certain]

@@ -22,7 +22,8 @@ from orderwire.pipeline.decoding.formats.tags.readings import (
 )
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.topics import series_topics, spelt_topics
-from orderwire.pipeline.decoding.formats.tags.usual_times import Transit
+from orderwire.pipeline.decoding.formats.tags.usual_times import LONG_WAIT_US
+from orderwire.pipeline.decoding.name_columns import header_arrays
 from orderwire.pipeline.decoding.notes import Notes
 from orderwire.pipeline.decoding.source_columns import (
     Sourced,
@@ -30,6 +31,7 @@ from orderwire.pipeline.decoding.source_columns import (
     has_replay_mark,
     recorded_times,
 )
+from orderwire.pipeline.decoding.time_fields import SECOND
 from orderwire.pipeline.log.arrays import as_mask
 from orderwire.records import bridged
 
@@ -43,6 +45,7 @@ _ATTRIBUTES = {
 }
 """Those of a `TagReading`, in the order of the columns after `topic`."""
 _SET = b"1"
+_SECONDS = r"^[0-9]{1,9}$"
 
 
 class TagBatch:
@@ -56,10 +59,9 @@ class TagBatch:
         self.notes = notes
         self.topics = spelt_topics(records)
         self.recorded_us = recorded_times(records["_stamp_ns"], records["timestamp_ms"])
-        is_replayed = has_replay_mark(records, [bridged.REPLAYED, bridged.SUPERSEDED])
-        is_queued = has_mark(records, [bridged.QUEUED_HEADER], [_SET])
-        self.transits = np.select([is_replayed, is_queued], [Transit.REPLAYED, Transit.QUEUED])
-        """The `Transit` of each record."""
+        self.is_replayed = has_replay_mark(records, [bridged.REPLAYED, bridged.SUPERSEDED])
+        self.waits_us = np.where(self.is_replayed, LONG_WAIT_US, _queue_waits_us(records))
+        """The `TagMessage.wait_us` of each record."""
         self.is_left = np.ones(len(records), bool)
         """Which records have been neither added nor refused."""
         self._settings = settings
@@ -78,7 +80,8 @@ class TagBatch:
     def new_message(self, row: int) -> TagMessage:
         """Return an empty message for a record."""
         settings = self._settings.for_topic(self.topics[row].as_py())
-        return TagMessage(settings, int(self.recorded_us[row]), int(self.transits[row]))
+        recorded_us, wait_us = int(self.recorded_us[row]), int(self.waits_us[row])
+        return TagMessage(settings, recorded_us, wait_us, bool(self.is_replayed[row]))
 
     def add(self, row: int, message: TagMessage) -> None:
         """Take a record's readings."""
@@ -128,7 +131,7 @@ class TagBatch:
         if (is_superseded := has_replay_mark(self.records, [bridged.SUPERSEDED])).any():
             is_replayed = as_mask(pc.equal(qualities, REPLAYED))
             qualities = pc.if_else(is_superseded[records] & is_replayed, SUPERSEDED, qualities)
-        if (is_queued := self.transits == Transit.QUEUED).any():
+        if (is_queued := (self.waits_us > 0) & ~self.is_replayed).any():
             is_unmarked = ~as_mask(pc.greater(times, 0)) & as_mask(qualities.is_null())
             qualities = pc.if_else(is_queued[records] & is_unmarked, QUEUED, qualities)
         if (is_repeat := has_mark(self.records, [bridged.REPEAT_HEADER], [_SET])).any():
@@ -139,8 +142,20 @@ class TagBatch:
         qualities = pa.nulls(len(leaves.records), pa.string())
         if leaves.is_ambiguous.any():
             qualities = pc.if_else(leaves.is_ambiguous, AMBIGUOUS_TIME, qualities)
-        if (is_replayed := self.transits == Transit.REPLAYED).any():
-            qualities = pc.if_else(is_replayed[leaves.records], REPLAYED, qualities)
+        if self.is_replayed.any():
+            qualities = pc.if_else(self.is_replayed[leaves.records], REPLAYED, qualities)
         binary = pa.nulls(len(leaves.records), pa.binary())
         times = pa.array(leaves.times_us)
         return [leaves.tags, leaves.numbers, leaves.texts, binary, qualities, times]
+
+
+def _queue_waits_us(records: pa.RecordBatch) -> np.ndarray:
+    """Return how long each message may have waited in its server's queue; 0 for a live one."""
+    waits_us = np.zeros(len(records), np.int64)
+    if records["headers"].null_count < len(records):
+        rows, values = header_arrays(records, bridged.QUEUED_HEADER)
+        known = pc.if_else(pc.match_substring_regex(values, _SECONDS), values, None)
+        stated_us = pc.multiply(known.cast(pa.int64()), SECOND).fill_null(LONG_WAIT_US).to_numpy()
+        is_set = as_mask(pc.not_equal(values, b""))
+        waits_us[rows.to_numpy()] = stated_us.clip(1, LONG_WAIT_US) * is_set
+    return waits_us

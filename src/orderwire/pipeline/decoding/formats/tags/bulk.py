@@ -14,13 +14,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.decoding.formats.tags import documents
+from orderwire.pipeline.decoding.formats.tags import documents, samples
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
 from orderwire.pipeline.decoding.formats.tags.payloads import named_reader
 from orderwire.pipeline.decoding.formats.tags.readings import TagMessage
 from orderwire.pipeline.decoding.formats.tags.sensors import labels_of, naming_keys
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
-from orderwire.pipeline.decoding.formats.tags.usual_times import Transit, judge_usual
+from orderwire.pipeline.decoding.formats.tags.usual_times import has_related_times, judge_usual
 from orderwire.pipeline.decoding.formats.tags.values import (
     EXACT_CHARACTERS_MAX,
     NUMERAL,
@@ -67,7 +67,7 @@ class BulkRecords(NamedTuple):
     payloads: pa.Array
     topics: pa.DictionaryArray
     recorded_us: np.ndarray
-    transits: np.ndarray
+    waits_us: np.ndarray
     zones: Zones
 
 
@@ -157,12 +157,14 @@ class TagBulkReader:
             document = documents.parse(layout)
             if named_reader(document, topic="", settings=self._settings):
                 return _Layout()
+            if samples.lists_in(document, self._settings):
+                return _Layout()
             message.add("", document)
             message.check_expansion(layout)
         except (ValueError, LimitError):
             return _Layout()
         tags = [each.tag for each in message.readings if each.text is None]
-        if len(set(tags)) < len(message.readings):
+        if len(set(tags)) < len(message.readings) or has_related_times(tags):
             return _Layout()
         naming = naming_keys(document.keys() & tags) if type(document) is dict else []
         has_readings = len(naming) < len(tags)
@@ -207,16 +209,16 @@ class TagBulkReader:
             texts = pc.replace_with_mask(texts, is_untrimmed, trimmed)
         zones = given.zones if isinstance(given.zones, str) else given.zones[records]
         recorded_us = given.recorded_us[records]
-        transits = given.transits[records]
+        waits_us = given.waits_us[records]
         written = parse_times(texts, zones, self._settings.unit_of(name))
         times_us = written.chosen(recorded_us)
         if tag in self._settings.time_tags:
             counts = are_plausible(times_us, recorded_us)
-            is_ambiguous = counts & written.is_ambiguous(recorded_us, transits != Transit.LIVE)
+            is_ambiguous = counts & written.is_ambiguous(recorded_us, waits_us > 0)
             is_stated = ~as_mask(pc.is_in(tokens, pa.array(["null", '""'])))
             count_note(notes, Remark(NoteKind.WRONG_TIME, name), is_stated & ~counts)
         else:
-            counts, is_ambiguous = judge_usual(written, recorded_us, transits, zones != "")
+            counts, is_ambiguous = judge_usual(written, recorded_us, waits_us)
         count_note(notes, Remark(NoteKind.MARKED_TIME, name), is_ambiguous)
         return np.where(counts, times_us, MISSING), is_ambiguous
 

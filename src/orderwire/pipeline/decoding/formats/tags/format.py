@@ -26,7 +26,6 @@ from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
 from orderwire.pipeline.decoding.formats.tags.thingsboard import GATEWAY_TOPIC, is_device_topic
 from orderwire.pipeline.decoding.formats.tags.topics import with_names
 from orderwire.pipeline.decoding.formats.tags.typed import read_typed
-from orderwire.pipeline.decoding.formats.tags.usual_times import Transit
 from orderwire.pipeline.decoding.kinds import Kind, Notation
 from orderwire.pipeline.decoding.name_columns import header_arrays
 from orderwire.pipeline.decoding.notes import NoteKind, Remark
@@ -100,7 +99,7 @@ class Tags(FixedColumns):
         settings = self._settings
         zones = batch.by_topic(settings.zone_for) if settings.topic_zones else settings.time_zone
         given = BulkRecords(
-            records["value"], batch.topics, batch.recorded_us, batch.transits, zones
+            records["value"], batch.topics, batch.recorded_us, batch.waits_us, zones
         )
         if leaves := self._bulk.read(given, wanted, batch.notes):
             batch.add_leaves(leaves)
@@ -140,12 +139,13 @@ class Tags(FixedColumns):
                     batch.add(row, message)
 
     def _read_singly(self, batch: TagBatch, rows: np.ndarray) -> None:
-        for row, topic, payload, recorded_us, transit in zip(
+        for row, topic, payload, recorded_us, wait_us, is_replayed in zip(
             rows.tolist(),
             batch.topics.take(rows).cast(pa.string()).to_numpy(False),
             batch.records["value"].take(rows).to_numpy(False),
             batch.recorded_us[rows].tolist(),
-            batch.transits[rows].tolist(),
+            batch.waits_us[rows].tolist(),
+            batch.is_replayed[rows].tolist(),
             strict=True,
         ):
             message = read_payload(
@@ -153,8 +153,8 @@ class Tags(FixedColumns):
                 payload,
                 self._settings,
                 recorded_us,
-                is_replayed=transit == Transit.REPLAYED,
-                is_queued=transit == Transit.QUEUED,
+                is_replayed=is_replayed,
+                wait_us=wait_us,
             )
             batch.add(row, message)
 

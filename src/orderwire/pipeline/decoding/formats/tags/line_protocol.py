@@ -73,12 +73,16 @@ def tag_of(measurement: str, tags: Iterable[tuple[str, str]], field: str) -> str
 
 def read(message: TagMessage, text: str) -> None:
     """Add a reading per field. Raises ValueError and LimitError."""
-    unit = message.settings.unit_of(TIME)
     for point in points(text):
-        time_us = message.time_of(TIME, point.time, unit)
-        if point.time and time_us is None:
-            point.fields.append((TIME, bare_value(point.time)))
-        for field, value in point.fields:
-            if not is_name(tag := tag_of(point.measurement, point.tags, field)):
-                raise LimitError
-            message.add_whole(tag, value, time_us)
+        add_point(message, point)
+
+
+def add_point(message: TagMessage, point: Point) -> None:
+    """Add a reading per field of one line. Raises LimitError."""
+    time_us = message.time_of(TIME, point.time, message.settings.unit_of(TIME))
+    if point.time and time_us is None:
+        point.fields.append((TIME, bare_value(point.time)))
+    for field, value in point.fields:
+        if not is_name(tag := tag_of(point.measurement, point.tags, field)):
+            raise LimitError
+        message.add_whole(tag, value, time_us)

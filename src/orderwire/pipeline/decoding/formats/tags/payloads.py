@@ -13,14 +13,16 @@ from orderwire.pipeline.decoding.formats.tags import (
     line_protocol,
     lists,
     opc_ua,
+    samples,
     senml,
+    telegraf,
     thingsboard,
 )
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError
 from orderwire.pipeline.decoding.formats.tags.readings import NAMED_READINGS_MAX, TagMessage
 from orderwire.pipeline.decoding.formats.tags.sensors import sensor_in
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
-from orderwire.pipeline.decoding.formats.tags.usual_times import Transit
+from orderwire.pipeline.decoding.formats.tags.usual_times import LONG_WAIT_US
 from orderwire.pipeline.decoding.formats.tags.values import bare_value
 from orderwire.pipeline.decoding.time_fields import MISSING
 
@@ -37,7 +39,7 @@ def read_payload(
     recorded_us: int = MISSING,
     *,
     is_replayed: bool = False,
-    is_queued: bool = False,
+    wait_us: int = 0,
 ) -> TagMessage:
     """Return at least one reading, whatever the payload. Sparkplug needs `metrics` instead.
 
@@ -48,11 +50,11 @@ def read_payload(
         recorded_us: The record's time. It bounds the plausible times, decides a repeated local
             time, and is the origin of SenML's relative times.
         is_replayed: Whether it is a retained value that a server has replayed.
-        is_queued: Whether it waited in a server's queue.
+        wait_us: How long it may have waited in a server's queue.
     """
     settings = settings.for_topic(topic)
-    transit = Transit.REPLAYED if is_replayed else Transit.QUEUED if is_queued else Transit.LIVE
-    message = TagMessage(settings, recorded_us, transit)
+    wait_us = LONG_WAIT_US if is_replayed else wait_us
+    message = TagMessage(settings, recorded_us, wait_us, is_replayed)
     text = _text_of(payload or b"", settings.charset)
     if text is None:
         message.add_whole("", payload)
@@ -60,7 +62,7 @@ def read_payload(
         try:
             _read_structure(message, topic, text)
         except (ValueError, LimitError):
-            message = TagMessage(settings, recorded_us, transit)
+            message = TagMessage(settings, recorded_us, wait_us, is_replayed)
         if not message.readings:
             message.add_whole("", bare_value(text))
     message.finish()
@@ -129,7 +131,10 @@ def _read_leaves(message: TagMessage, topic: str, document: Any, text: str) -> N
     for key in keys:
         del document[key]
     try:
-        message.add("", document)
+        if paths := samples.lists_in(document, message.settings):
+            samples.read(message, topic, document, paths)
+        else:
+            message.add("", document)
         message.labels = labels
     except LimitError:
         message.readings.clear()
@@ -164,6 +169,8 @@ def named_reader(
         return partial(opc_ua.read, topic)
     if senml.matches(document):
         return senml.read
+    if telegraf.matches(document):
+        return telegraf.read
     if thingsboard.matches_device(document, topic):
         return thingsboard.read_device
     if thingsboard.matches_gateway(document, topic):

@@ -15,10 +15,14 @@ from orderwire.pipeline.decoding.formats.tags.paths import (
     member,
 )
 from orderwire.pipeline.decoding.formats.tags.settings import TagSettings
-from orderwire.pipeline.decoding.formats.tags.usual_times import SKEW_MS_MAX, Transit, judge_usual
+from orderwire.pipeline.decoding.formats.tags.usual_times import (
+    SKEW_MS_MAX,
+    date_and_clock,
+    judge_usual,
+)
 from orderwire.pipeline.decoding.formats.tags.values import number_and_text, storable
 from orderwire.pipeline.decoding.notes import NoteKind, Remark
-from orderwire.pipeline.decoding.time_fields import MISSING, is_plausible, parse_time
+from orderwire.pipeline.decoding.time_fields import MISSING, TimeForm, is_plausible, parse_time
 
 WAVEFORM_ELEMENTS_MIN = 128
 LEAVES_MAX = 10_000
@@ -35,7 +39,7 @@ SUPERSEDED = "superseded"
 QUEUED = "queued"
 """The quality of a reading that waited in a server's queue, and has only its time of arrival."""
 AMBIGUOUS_TIME = "ambiguous_time"
-"""The quality of a reading whose local time fits several instants. `_time` is the likeliest."""
+"""The quality of a reading whose stated time is in doubt. `_time` is the likeliest instant."""
 MAYBE_REPEATED = "maybe_repeated"
 """The quality of a reading whose message may repeat a stored one."""
 USABLE = (REPLAYED, QUEUED, AMBIGUOUS_TIME)
@@ -60,7 +64,10 @@ class TagMessage:
 
     settings: TagSettings
     recorded_us: int = MISSING
-    transit: int = Transit.LIVE
+    wait_us: int = 0
+    """How long before its record it may have been published: from 0 if live to `LONG_WAIT_US`."""
+    is_replayed: bool = False
+    """Whether it is a retained value that a server has replayed."""
     readings_max: int = LEAVES_MAX
     readings: list[TagReading] = field(default_factory=list)
     labels: str = ""
@@ -68,11 +75,6 @@ class TagMessage:
     marks: dict[int | None, str] = field(default_factory=dict)
     """The quality of the readings that have a certain time, or none."""
     remarks: set[Remark] = field(default_factory=set)
-
-    @property
-    def is_replayed(self) -> bool:
-        """Whether it is a retained value that a server has replayed."""
-        return self.transit == Transit.REPLAYED
 
     def add(
         self,
@@ -140,7 +142,7 @@ class TagMessage:
         time_us: int = written.first
         if time_us != written.second:
             time_us = written.chosen(self.recorded_us)
-            if written.is_ambiguous(self.recorded_us, self.transit != Transit.LIVE):
+            if written.is_ambiguous(self.recorded_us, self.wait_us > 0):
                 self._mark_ambiguous(name, time_us)
         if is_plausible(time_us, self.recorded_us):
             return time_us
@@ -149,9 +151,8 @@ class TagMessage:
 
     def usual_time_of(self, tag: str, text: str) -> int | None:
         """Read the value of a usual time field, if it counts."""
-        zone = self.settings.time_zone
-        written = parse_time(text, zone, self.settings.unit_of(tag))
-        counts, is_ambiguous = judge_usual(written, self.recorded_us, self.transit, bool(zone))
+        written = parse_time(text, self.settings.time_zone, self.settings.unit_of(tag))
+        counts, is_ambiguous = judge_usual(written, self.recorded_us, self.wait_us)
         time_us = written.chosen(self.recorded_us) if counts else None
         if is_ambiguous:
             self._mark_ambiguous(tag, time_us)
@@ -192,23 +193,28 @@ class TagMessage:
             if (stated := by_tag.get(tag)) and stated.time_us is None:
                 time_us = self.time_of(name, as_sent(stated), self.settings.unit_of(name))
                 if time_us is not None:
-                    return self._date(time_us, stated)
+                    return self._date(time_us, [stated])
         if default_us is not None:
-            return self._date(default_us, None)
-        for tag in self.settings.usual_times(by_tag):
-            if (stated := by_tag[tag]).time_us is None:
-                time_us = self.usual_time_of(tag, as_sent(stated) or "")
-                if time_us is not None:
-                    return self._date(time_us, stated)
+            return self._date(default_us, [])
+        usual = [tag for tag in self.settings.usual_times(by_tag) if by_tag[tag].time_us is None]
+        date, clock = date_and_clock(usual)
+        for tag in usual:
+            parts = [by_tag[tag]]
+            text = as_sent(by_tag[tag]) or ""
+            if tag == date and clock and parse_time(text, "").form == TimeForm.DAY:
+                parts.append(by_tag[clock])
+                text += f" {as_sent(by_tag[clock])}"
+            if (time_us := self.usual_time_of(tag, text)) is not None:
+                return self._date(time_us, parts)
         return None
 
-    def _date(self, time_us: int, stated: TagReading | None) -> None:
-        """Give a time to the readings without one. Its field stays only if it is the only one."""
+    def _date(self, time_us: int, stated: list[TagReading]) -> None:
+        """Give a time to the readings without one. Its fields stay only if there are no others."""
         untimed = [each for each in self.readings if each.time_us is None]
         for each in untimed:
             each.time_us = time_us
-        if len(untimed) > 1:
-            self.readings = [each for each in self.readings if each is not stated]
+        for part in stated if len(untimed) > len(stated) else ():
+            self.readings = [each for each in self.readings if each is not part]
 
 
 def as_sent(reading: TagReading) -> str | None:

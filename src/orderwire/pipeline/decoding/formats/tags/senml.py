@@ -6,7 +6,6 @@ from typing import Any
 from orderwire.pipeline.decoding.formats.tags.documents import LimitError, Numeral, is_objects
 from orderwire.pipeline.decoding.formats.tags.paths import WHOLE, element, is_name
 from orderwire.pipeline.decoding.formats.tags.readings import QUEUED, TagMessage
-from orderwire.pipeline.decoding.formats.tags.usual_times import Transit
 from orderwire.pipeline.decoding.time_fields import SECOND
 
 _VALUES = ("v", "vs", "vb", "vd")
@@ -90,6 +89,6 @@ def _take_time(message: TagMessage, record: dict[str, Any]) -> int | None:
     moment = message.recorded_us + round(float(stated) * SECOND)
     if (time_us := message.time_of("t", str(moment), "us")) is not None:
         record.pop("t", None)
-        if message.transit == Transit.QUEUED:
+        if message.wait_us:
             message.marks[time_us] = QUEUED
     return time_us

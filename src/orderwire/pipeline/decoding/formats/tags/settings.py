@@ -1,13 +1,13 @@
 """The user's settings for reading payloads as tags."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import NamedTuple, Self
 
 from orderwire.base.names import topic_name
 from orderwire.pipeline.decoding.formats.tags.paths import member
-from orderwire.pipeline.decoding.formats.tags.usual_times import usual_rank
+from orderwire.pipeline.decoding.formats.tags.usual_times import usual_fields
 from orderwire.pipeline.decoding.formats.tags.values import GOOD
 from orderwire.pipeline.decoding.kinds import Notation
 from orderwire.pipeline.decoding.time_zones import zone_of
@@ -90,10 +90,10 @@ class TagSettings:
         """The time fields by their tags, the preferred one first. `a.b` may also be one key."""
         return {tag: name for name in self.time_fields for tag in (name, member("", name))}
 
-    def usual_times(self, tags: Iterable[str]) -> list[str]:
+    def usual_times(self, tags: Collection[str]) -> list[str]:
         """Return the usual time fields among some tags, the preferred one first."""
-        ranks = filter(None, map(usual_rank, tags)) if self.has_usual_times else ()
-        return [tag for *_, tag in sorted(ranks) if tag not in self.time_tags]
+        found = usual_fields(tags) if self.has_usual_times else ()
+        return [tag for tag in found if tag not in self.time_tags]
 
     def zone_for(self, topic: str) -> str:
         """Return the time zone of a topic, as its publisher spelt it."""
