@@ -9,14 +9,18 @@ import pytest
 from broker_harness.persistent_topics import produce
 from lake_harness.inline_spark import inline_spark
 from polling import DEADLINE_S, Poller
+from web_harness.fleet import status_records
 from web_harness.lakes import ingest_with_a_gap
 
 from orderwire.pipeline import Lake, TopicSource, ingest_table
 from orderwire.pipeline.ingestion import lag
+from orderwire.records.status.records import encode_status
+from orderwire.records.status.topics import status_topic
 from orderwire.server.broker import BrokerProcess
 from orderwire.server.console.client import ConsoleBrokers, NoBrokersError
 from orderwire.server.console.fleet import ingests
 from orderwire.server.console.fleet.lakes import Lakes, source_rows
+from orderwire.server.console.fleet.roster import SourceRoster
 from orderwire.server.console.fleet.watch import FleetWatch
 from orderwire.server.console.health import health
 from orderwire.server.console.polling import PollResult, Reading, UnavailableError
@@ -26,6 +30,7 @@ CLUSTER = PollResult({"warnings": [], "offline": 0, "under_replicated": 0}, {"br
 INGEST = {"ingest": "lake/t", "state": "running", "problem": False, "lag_s": 5, "interval_s": 10}
 SOURCE = {"source": "r1", "state": "online", "problem": False, "switched_off": False}
 SOURCE |= {"backlog_age_s": 0, "certificate_due": False, "record_age_s": 1, "last_loss_ms": None}
+SOURCE |= {"unconfirmed_s": 0}
 
 
 def fleet(source=(), ingest=(), warnings=()):
@@ -75,6 +80,27 @@ def test_the_recording_is_healthy_only_if_every_part_is_known_to_work():
     ]:
         found, findings = verdict(*given)
         assert (found, text in findings, bool(findings)) == (state, True, bool(text)), findings
+
+
+@pytest.mark.parametrize("ahead_ms", [0, 3_600_000])
+def test_a_bridge_whose_link_has_stalled_is_not_known_to_record(ahead_ms):
+    def after(serial, age_ms=0, kind="mqtt", **status):
+        logged_ms = now_ms + serial
+        for record in status_records(1, logged_ms + ahead_ms, serial=serial, kind=kind, **status):
+            roster.fold.add(status_topic("plant"), logged_ms, logged_ms, encode_status(record))
+        roster.update(roster.fold.topics)
+        return verdict(fleet(*roster.rows(logged_ms + age_ms)), lake())
+
+    roster, now_ms = SourceRoster(), time.time_ns() // 10**6
+    assert after(1, unstored_ms=2_000, interval_ms=30_000, age_ms=29_000) == ("good", "")
+    assert after(2, unstored_ms=12_000) == (
+        "unknown",
+        "It is not yet known whether plant recorded everything in the last 12 seconds.",
+    )
+    assert after(3, unstored_ms=600) == ("good", "")
+    assert after(4, unstored_ms=30_000, kind="ros2") == ("good", "")
+    assert after(5, unstored_ms=30_000, kind="") == ("good", "")
+    assert after(6, unstored_ms=12_000, state="stopped") == ("bad", "The source plant is stopped.")
 
 
 @pytest.mark.network

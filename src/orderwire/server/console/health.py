@@ -16,6 +16,8 @@ from orderwire.server.console.polling import PollResult, Reading, Row
 
 SNAPSHOT_AGE_MAX_S = 10.0
 BACKLOG_AGE_MAX_S = 60.0
+UNCONFIRMED_MAX_S = 8.0
+"""A working MQTT bridge confirms its recording until a few seconds before each heartbeat."""
 BEHIND_MAX_S = 900.0
 """How far the tables may lag, beyond their ingest's interval."""
 RECENT_LOSS_S = 86_400.0
@@ -151,6 +153,14 @@ def _of_sources(rows: list[Row], paused: set[str]) -> Iterator[Finding]:
     if names := [row["source"] for row in online if row["backlog_age_s"] > BACKLOG_AGE_MAX_S]:
         text = f"Samples of {_some(names)} are still waiting for their upload."
         yield Finding("warn", text, "If the backlog grows, check the uplink and the brokers' disk.")
+    if doubted := [row for row in online if row["unconfirmed_s"] > UNCONFIRMED_MAX_S]:
+        seconds = max(row["unconfirmed_s"] for row in doubted)
+        text = (
+            f"It is not yet known whether {_some([row['source'] for row in doubted])} "
+            f"recorded everything in the last {seconds:,.0f} seconds."
+        )
+        remedy = "That is normal after a burst. If it lasts, check the link to the MQTT server."
+        yield Finding("unknown", text, remedy)
     if names := [row["source"] for row in rows if row["certificate_due"]]:
         text = f"The certificate of {_some(names)} has expired, or expires within 30 days."
         yield Finding("warn", text, "Renew it with `orderwire certs DIR --renew`.")

@@ -132,6 +132,7 @@ class SourceSummary:
             "switched_off": all(run.is_switched_off(now_ms) for run in self._current),
             "problem": state not in ("online", "finished"),
             "status_age_s": _age_s(self._latest.logged_ms, now_ms),
+            "unconfirmed_s": max(map(_unconfirmed_s, online), default=0),
             "record_age_s": None if last_record_ms is None else _age_s(last_record_ms, now_ms),
             "rate": sum(run.rate for run in online) if online else None,
             "estimated_backlog": fixed["backlog"] + round(unreported),
@@ -180,6 +181,16 @@ def _mean_rate(run: Run) -> float:
 
 def _age_s(time_ms: int, now_ms: int) -> float:
     return max(0, now_ms - time_ms) / 1_000
+
+
+def _unconfirmed_s(run: Run) -> float:
+    """Return for how long before its heartbeat an MQTT bridge could not yet rule out a loss.
+
+    A healthy DDS bridge can be a minute behind, because it waits for earlier samples.
+    """
+    if run.identity.kind != "mqtt":
+        return 0
+    return max(0, run.heartbeat.time_ns - run.covered_ns) / NS_PER_S
 
 
 def _log_ms(run: Run, time_ns: int) -> int:
