@@ -18,6 +18,7 @@ from lake_harness.view_model import (
     METER,
     METRIC,
     MINUTES,
+    OVEN,
     SPRING,
     SWITCH,
     GeneratedPlant,
@@ -27,7 +28,7 @@ from released import unpack
 from snippets import section, snippets
 from web_harness.lakes import CLOCKS, tag_rows
 
-from orderwire.pipeline import GapReport, Lake
+from orderwire.pipeline import Gap, GapReport, Lake
 from orderwire.pipeline.queries.statements import run_statement
 from orderwire.pipeline.views import accounts, frames, sequences
 
@@ -175,7 +176,7 @@ def test_conditions_only_select_rows(generate, ask, kind):
     plant, rng = generate(4), random.Random(kind)
     names = [row[0] for row in ask(f"DESCRIBE plant_{kind}")]
     whole = [dict(zip(names, row, strict=True)) for row in ask(f"SELECT * FROM plant_{kind}")]
-    selections = [*COUNTERS, METRIC, ("valve", "old"), ("Living room", None), (None, "value")]
+    selections = [*COUNTERS, METRIC, ("valve", "old"), ("Living room", None), (None, "value"), OVEN]
     birth = f"topic = '{METRIC[0].replace('DATA', 'BIRTH')}' AND tag = '{METRIC[1]}'"
     assert ask(f"SELECT * FROM plant_{kind} WHERE {birth}") == []
     for topic, tag in selections[:: 2 if kind == "last" else 1]:
@@ -228,6 +229,38 @@ def test_a_changed_retained_value_is_the_last_one_and_holds_from_its_arrival(
     ]
     hours = "SELECT text, sum(seconds) / 3600 FROM plant_held GROUP BY text ORDER BY text"
     assert ask(hours) == [("OFF", 4), ("ON", 1)]
+
+
+def test_a_reading_with_its_own_time_holds_after_the_gap_that_delayed_it(tmp_path, ask, account):
+    def ns(hours):
+        return int((AUTUMN + hours * HOUR).timestamp()) * 10**9
+
+    second = timedelta(seconds=1)
+    readings = {  # the topic, and the quality and delay of a reading at 2:00
+        "queued": (None, HOUR),
+        "queued, early": (None, HOUR - second),
+        "queued, late": (None, HOUR + second),
+        "retained": ("replayed", 5 * HOUR),
+        "imported": (None, None),
+        "forwarded": (None, HOUR + 60 * second),
+        "forwarded after another gap": (None, 5 * HOUR),
+        METRIC[0]: ("replayed", 5 * HOUR),
+    }
+    store(tmp_path, [(AUTUMN + 2 * HOUR, topic, "n", 1, *it) for topic, it in readings.items()])
+    gaps = (
+        Gap(source="b", topic="**", start_ns=ns(at), end_ns=ns(at + 2), state="unknown", count=None)
+        for at in (1, 5)
+    )
+    account(GapReport(gaps=tuple(gaps), as_of_ns=ns(9)))
+    expected = [
+        ("queued", AUTUMN + 3 * HOUR, AUTUMN + 5 * HOUR),
+        ("queued, early", AUTUMN + 3 * HOUR - second, AUTUMN + 5 * HOUR),
+        ("queued, late", AUTUMN + 3 * HOUR, AUTUMN + 5 * HOUR),
+        ("retained", AUTUMN + 7 * HOUR, AUTUMN + 9 * HOUR),
+    ]
+    held = "SELECT topic, min(_time), max(end_time) FROM plant_held {} GROUP BY 1 ORDER BY 1"
+    assert ask(held.format("")) == expected
+    assert ask(held.format(f"WHERE _time >= FROM_UNIXTIME({ns(7) // 10**9})")) == expected[3:]
 
 
 def test_a_possible_repeat_neither_replaces_nor_ends_its_original(tmp_path, ask):

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 import pyarrow as pa
 import pytest
 from deltalake import write_deltalake
-from web_harness.lakes import times, write_tags
+from web_harness.lakes import tag_rows, times, write_tags
 
 from orderwire.pipeline.account.report import Coverage, Gap, GapReport
 from orderwire.pipeline.errors import LakeError
@@ -174,6 +174,34 @@ def test_retained_and_queued_values_hold_from_their_arrival(tmp_path, read, acco
     ((series,),) = read(topic=("a",), tag=("n",))["charts"]
     hours = {state["text"]: sum(state["held_ms"]) / HOUR for state in series["states"]}
     assert hours == {"ON": 1 + 15, "OFF": 2, "IDLE": 3}
+
+
+@pytest.mark.parametrize("is_wide", [False, True])
+def test_a_reading_with_its_own_time_holds_after_the_gap_that_delayed_it(
+    tmp_path, read, account, is_wide
+):
+    def hours(name, first, last):
+        chosen = {"column": ("n",), "device": (name,)}
+        if not is_wide:
+            chosen = {"topic": (name,), "tag": ("n",)}
+        ((series,),) = read(start=START + first * HOUR, end=START + last * HOUR, **chosen)["charts"]
+        assert (series["carried_ms"] is not None) == (first > 2 and bool(series["held_ms"]))
+        return sum(series["held_ms"]) / HOUR
+
+    names = "queued", "retained", "forwarded", "imported"
+    arrivals = [START + 3 * HOUR, START + 7 * HOUR, START + 7 * HOUR, None]
+    if is_wide:
+        rows = pa.table({"_time": times([START + 2 * HOUR] * 4), "_topic": names, "n": [1] * 4})
+    else:
+        qualities = zip(names, [None, "replayed", None, None], strict=True)
+        rows = tag_rows([(START + 2 * HOUR, name, "n", 1, it) for name, it in qualities])
+        rows = rows.drop_columns("_timestamp_ms")
+    write_deltalake(tmp_path / "t", rows.append_column("_timestamp_ms", pa.array(arrivals)))
+    account(*(("**", "unknown", START + at * HOUR, START + (at + 2) * HOUR) for at in (1, 5)))
+    has_quality = not is_wide
+    assert [hours(name, 0, 24) for name in names] == [2, 17 * has_quality, 0, 0]
+    assert [hours(name, 3, 4) for name in names] == [1, 0, 0, 0]
+    assert [hours(name, 8, 24) for name in names] == [0, 16 * has_quality, 0, 0]
 
 
 def test_the_reading_that_ends_a_gap_holds_although_its_clock_has_seconds(tmp_path, read, account):

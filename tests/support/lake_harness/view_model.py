@@ -27,22 +27,26 @@ AUTUMN, SPRING = datetime(2024, 10, 24, tzinfo=UTC), datetime(2025, 3, 27, tzinf
 MINUTES = 6 * 1_440
 METER, SWITCH, NODE = "tele/heater/SENSOR", "stat/heater/POWER", "spBv1.0/hall/{}/edge"
 METRIC = NODE.format("DDATA") + "/pump", "rpm"
+OVEN = "line/oven", "state"
 COUNTERS = (METER, "ENERGY.Total"), ("plc", "parts")
 _USABLE = (None, "replayed", "queued", "ambiguous_time")
 
 
 def store(root, rows, files=1, properties=PROPERTIES):
-    """Write `(time, topic, tag, value[, quality])`. A replay has only the time of its arrival."""
+    """Write `(time, topic, tag, value[, quality[, delay]])`.
 
-    def row(offset, time, topic, tag, value, quality=None):
+    A replay without a delay has only the time of its arrival. An imported row's delay is None.
+    """
+
+    def row(offset, time, topic, tag, value, quality=None, delay=timedelta()):
         return {
-            "_time": None if quality in ("replayed", "superseded") else time,
+            "_time": None if quality in ("replayed", "superseded") and not delay else time,
             "topic": topic,
             "tag": tag,
             "text" if isinstance(value, str) else "number": value,
             "quality": quality,
             "_offset": offset,
-            "_timestamp_ms": round(time.timestamp() * 1_000),
+            "_timestamp_ms": None if delay is None else round((time + delay).timestamp() * 1_000),
         }
 
     lake, size = Lake(root), -(-len(rows) // files)
@@ -59,7 +63,7 @@ class GeneratedPlant:
     def __init__(self, seed, start):
         self.start, self._random = start, random.Random(seed)
         self.events = defaultdict(list)
-        """By minute: topic, tag, value and quality."""
+        """By minute: topic, tag, value, quality and, as for `store`, a delay."""
         self.steps = []
         """The minute, series, true increase and fault of each step of a counter."""
         self.gaps = [
@@ -80,6 +84,7 @@ class GeneratedPlant:
         self.events[-400 * 1_440].append(("valve", "old", 5, None))
         self._count(COUNTERS[0], 15_500, [1, 5, 10, 30])
         self._count(COUNTERS[1], 65_400, [15, 30, 60], limit=2**16)
+        self._change_in_outages(OVEN, 40)
 
     def time(self, minute):
         return self.start + timedelta(minutes=minute)
@@ -111,6 +116,21 @@ class GeneratedPlant:
             self.events[minute].append(
                 (*series, self._random.choice(values), self._random.choice(qualities))
             )
+
+    def _change_in_outages(self, series, count):
+        """Add readings with their own times, which arrive from a queue, much later or never."""
+        choose = self._random.choice
+        for number, start in enumerate(self._random.sample(range(9, MINUTES - 99), count)):
+            for outage in range(choose([1, 1, 3])):
+                lost = range(start + 20 * outage, start + 20 * outage + choose([2, 9]))
+                self.gaps.append((lost, series[0], "unknown"))
+            drained = lost.stop + choose([0, 3])
+            if drained > lost.stop:
+                self.gaps.append((range(start, drained), series[0], "late"))
+            minute = start + choose([-5, 0, 1, 1])
+            delay = timedelta(minutes=choose([lost.stop, drained, drained + 30]) - minute)
+            marks = choose([(None, delay), (None, delay), ("replayed", delay), (None, None)])
+            self.events[minute].append((*series, f"step {number}", *marks))
 
     def _count(self, series, value, pauses, limit=2**40):
         minute, choose = 0, self._random.choice
@@ -158,20 +178,22 @@ class GeneratedPlant:
         return found
 
     def series(self):
-        """Return each series' minutes, values and qualities. A death is a row without a value."""
+        """Return each series' minutes, values, qualities and arrivals. A death has no value."""
         found = defaultdict(list)
         for minute in sorted(self.events):
-            for topic, tag, value, quality in self.events[minute]:
-                found[topic.replace("DBIRTH", "DDATA"), tag].append((minute, value, quality))
+            for topic, tag, value, quality, *delay in self.events[minute]:
+                arrival = minute + (delay[0] // timedelta(minutes=1) if any(delay) else 0)
+                row = minute, value, quality, arrival
+                found[topic.replace("DBIRTH", "DDATA"), tag].append(row)
                 if "DEATH" in topic:
-                    found[METRIC].append((minute, None, "death"))
+                    found[METRIC].append((minute, None, "death", minute))
         return found
 
     def readings(self):
         return [
             (*series, minute, value)
             for series, rows in self.series().items()
-            for minute, value, quality in rows
+            for minute, value, quality, _ in rows
             if quality in _USABLE
         ]
 
@@ -179,7 +201,7 @@ class GeneratedPlant:
         found = {}
         for series, rows in self.series().items():
             own = [row for row in rows if row[2] != "death"]
-            found[series] = ([row for row in own if row[2] != "superseded"] or own)[-1]
+            found[series] = ([row for row in own if row[2] != "superseded"] or own)[-1][:3]
         return found
 
     def held(self):
@@ -189,20 +211,22 @@ class GeneratedPlant:
             lost, late = (
                 {
                     at
-                    for it, *of in self.gaps
-                    if of in (["**", state], [series[0], state])
+                    for it, topic, state in self.gaps
+                    if topic in ("**", series[0]) and state in states
                     for at in it
                 }
-                for state in ("lost", "late")
+                for states in (["lost", "unknown"], ["late"])
             )
-            changes = {
-                max(minute, -1): value if quality in _USABLE else None
-                for minute, value, quality in rows
-                if quality != "superseded"
-            }
-            value = None
+            changes = {max(row[0], -1): row for row in rows if row[2] != "superseded"}
+            ends, away = {at + 1 for at in lost} - lost, lost | late
+            value, resumes, holds = None, None, False
             for minute in range(-1, self.known):
-                value = None if minute in lost else changes.get(minute, value)
-                if value is not None and minute not in late and minute >= 0:
+                if minute in changes:
+                    own, value, quality, arrival = changes[minute]
+                    value, holds = value if quality in _USABLE else None, True
+                    is_current = quality == "replayed" or away.issuperset(range(own, arrival))
+                    resumes = max((at for at in ends if at <= arrival and is_current), default=None)
+                holds = minute not in lost and (holds or minute == resumes)
+                if holds and value is not None and minute not in late and minute >= 0:
                     minutes[*series, value, *periods[minute]] += 1
         return minutes

@@ -110,11 +110,12 @@ def _held(rows: DataFrame, calendar: PlantCalendar, report: GapReport, known_us:
     ends = metrics.withColumn("death", F.explode(deaths_of("topic"))).join(deaths, "death")
     in_order = Window.partitionBy(*_SERIES).orderBy("micros", "position")
     pieces = _function(partial(tasks.pieces, calendar, report, known_us), tasks.PIECES)
+    delivery = map(F.expr, series.delivery("_timestamp_ms", "topic", "quality").values())
     return (
         rows.unionByName(ends, allowMissingColumns=True)
         .withColumn("next", F.lead("micros", default=NEVER_US).over(in_order))
         .where("is_usable")
-        .withColumn("piece", F.explode(pieces("topic", "micros", "next")))
+        .withColumn("piece", F.explode(pieces("topic", "micros", "next", *delivery)))
         .withColumn("reading_time", F.timestamp_micros("micros"))
         .withColumn("micros", F.col("piece.start"))
         .withColumn("end_time", F.timestamp_micros("piece.end"))

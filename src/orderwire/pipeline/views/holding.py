@@ -3,6 +3,10 @@
 A gap may hide a reading, so it ends the value, and a reading within it holds for no time at all. A
 `late` gap hides no reading, only when its readings happened. No value holds during it, but the last
 one holds from its end.
+
+A reading that the server has kept for the bridge holds again after the last gap before its arrival,
+as it would without a time of its own. That is a retained value, or a reading that has both its time
+and its arrival in one *outage*: adjoining gaps, including the `late` one in which the queue drains.
 """
 
 from collections.abc import Iterable, Sequence
@@ -24,6 +28,16 @@ GAP_END_TOLERANCE_US = 2_000_000
 """Gaps have record times, so the reading that ends one often has a slightly earlier time itself."""
 _HARMLESS = ("duplicate", "startup")
 """The gaps that hide no change of a value."""
+
+
+class HeldRows(NamedTuple):
+    """The rows of a series. The last two fields are described at `series.delivery`."""
+
+    times: Integers
+    next_times: Integers
+    """The time of each row's successor, or `NEVER_US`."""
+    arrivals: Integers
+    is_retained: np.ndarray
 
 
 class HeldPieces(NamedTuple):
@@ -48,26 +62,19 @@ class Holding:
                 late.append((start, end))
             elif gap.state not in _HARMLESS:
                 hiding.append((start, end))
-        self._gap_starts, ends = np.array(union(hiding), np.int64).T
-        self._gap_ends = ends - np.minimum(GAP_END_TOLERANCE_US, ends // 2 - self._gap_starts // 2)
+        self._gap_starts, self._gap_ends = starts, ends = np.array(union(hiding), np.int64).T
+        self._passed = (ends - np.minimum(GAP_END_TOLERANCE_US, ends // 2 - starts // 2))[:-1]
+        """From when a time counts as after each gap, except the endless one."""
+        self._outage_starts, self._outage_ends = np.array(union(hiding + late), np.int64).T
         self._late = np.array(union(late), np.int64).ravel()
         """The start and the end of each late gap."""
 
-    def carried_since(self, time: int) -> int:
-        """Return the earliest time of a reading that can still hold at this time."""
-        return int(self._gap_ends[self._gap_starts <= time].max(initial=-NEVER_US))
-
-    def pieces(self, times: Integers, next_times: Integers, edges: Integers) -> HeldPieces:
-        """Return when rows held between the first and the last edge, cut at all edges.
-
-        `next_times` has the time of each row's successor, or `NEVER_US`.
-        """
-        next_gaps = self._gap_starts[np.searchsorted(self._gap_ends[:-1], times, "right")]
-        starts = np.maximum(times, edges[0])
-        ends = np.minimum(np.minimum(next_times, next_gaps), edges[-1])
-        rows = np.flatnonzero(starts < ends)
-        if len(rows) < len(times):
-            starts, ends = starts[rows], ends[rows]
+    def pieces(self, series: HeldRows, edges: Integers) -> HeldPieces:
+        """Return when rows held between the first and the last edge, cut at all edges."""
+        rows, starts, ends = self._uncut(series)
+        starts, ends = np.maximum(starts, edges[0]), np.minimum(ends, edges[-1])
+        if not (has_held := starts < ends).all():
+            rows, starts, ends = rows[has_held], starts[has_held], ends[has_held]
         cuts = np.union1d(edges, self._late) if len(self._late) else edges
         after = np.searchsorted(cuts, starts, "right")
         if len(long := np.flatnonzero(cuts[after] < ends)):
@@ -82,6 +89,26 @@ class Holding:
             return HeldPieces(rows, starts, ends)
         is_known = np.searchsorted(self._late, starts, "right") % 2 == 0
         return HeldPieces(rows[is_known], starts[is_known], ends[is_known])
+
+    def _uncut(self, series: HeldRows) -> HeldPieces:
+        """Return each row's interval, and a second one if it holds again. They may be empty."""
+        times, next_times, arrivals, is_retained = series
+        next_gaps = self._gap_starts[np.searchsorted(self._passed, times, "right")]
+        own = HeldPieces(np.arange(len(times)), times, np.minimum(next_times, next_gaps))
+        if not len(rows := np.flatnonzero(next_gaps <= np.minimum(arrivals, next_times))):
+            return own
+        outages = np.searchsorted(self._outage_ends, times[rows])
+        was_queued = (self._outage_starts[outages] - GAP_END_TOLERANCE_US <= times[rows]) & (
+            arrivals[rows] <= self._outage_ends[outages] + GAP_END_TOLERANCE_US
+        )
+        gaps = np.searchsorted(self._passed, arrivals[rows], "right")
+        holds_again = (was_queued | is_retained[rows]) & (self._gap_starts[gaps] > next_gaps[rows])
+        rows, gaps = rows[holds_again], gaps[holds_again]
+        starts = np.minimum(arrivals[rows], self._gap_ends[gaps - 1])
+        again = rows, starts, np.minimum(next_times[rows], self._gap_starts[gaps])
+        return HeldPieces(
+            *(np.insert(it, rows + 1, more) for it, more in zip(own, again, strict=True))
+        )
 
 
 def account_topics(topics: Sequence[str]) -> list[str]:

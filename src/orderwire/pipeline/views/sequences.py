@@ -16,9 +16,9 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.reader.versions import TIME
 from orderwire.pipeline.views import counters
 from orderwire.pipeline.views.calendar import DAY_US, FIELDS, Integers, PlantCalendar
-from orderwire.pipeline.views.holding import NEVER_US, Holding
-from orderwire.pipeline.views.rows import TagNames, TagRows, listed
-from orderwire.pipeline.views.series import is_superseded, is_usable, related_topics
+from orderwire.pipeline.views.holding import NEVER_US, HeldRows, Holding
+from orderwire.pipeline.views.rows import ARRIVAL, TagNames, TagRows, listed
+from orderwire.pipeline.views.series import delivery, is_superseded, is_usable, related_topics
 
 SERIES_MAX = 256
 READ_BYTES_MAX = 32 << 20
@@ -27,6 +27,7 @@ _DIVISIONS = 8
 _MARGIN_SHARE = 16
 _GROWTH = 8
 _ORDER = ("series", "micros", "position")
+_DELIVERY = delivery(ARRIVAL, "topic", "quality")
 
 
 class PartTooLargeError(LakeError):
@@ -62,23 +63,22 @@ def held(
 ) -> pa.Table:
     """Return these columns of the intervals that start in a part."""
     edges = calendar.edges(part.start, part.end - 1)
-    holdings = {topic: holding_of(topic) for topic in {topic for topic, _ in part.series}}
-    since = np.array([holdings[topic].carried_since(part.start) for topic, _ in part.series])
     reader = _Reader(rows, part, {*columns} & {"number", "text", "quality"}, is_counter=False)
 
-    def lacks_earlier(edge: int) -> Integers:
-        return np.flatnonzero((reader.count(reader.times <= part.start) == 0) & (since < edge))
+    def lacks_earlier() -> Integers:
+        return np.flatnonzero(reader.count(reader.times <= part.start) == 0)
 
-    def lacks_later(_: int) -> Integers:
+    def lacks_later() -> Integers:
         has_earlier = reader.count(reader.times < part.end) > 0
         return np.flatnonzero(has_earlier & (reader.count(reader.times >= part.end) == 0))
 
     reader.read(lacks_earlier, lacks_later, until=int(edges[-1]))
     found = [np.zeros((3, 0), np.int64)]
+    arrivals, is_retained = (reader.table[name].to_numpy() for name in _DELIVERY)
     for index, own in reader.slices():
         times = reader.times[own]
-        holding = holdings[part.series[index][0]]
-        at, starts, ends = holding.pieces(times, np.append(times[1:], NEVER_US), edges)
+        series = HeldRows(times, np.append(times[1:], NEVER_US), arrivals[own], is_retained[own])
+        at, starts, ends = holding_of(part.series[index][0]).pieces(series, edges)
         found.append(np.array([at + own.start, starts, ends]))
     at, starts, ends = pieces = np.hstack(found)
     is_wanted = reader.table["is_usable"].to_numpy()[at] & _is_within(starts, part)
@@ -102,11 +102,11 @@ def increases(
         has_changed = reader.count(is_change & _is_within(reader.times, part)) > 0
         return np.asarray(has_changed & (reader.count(is_change & is_context) < needed))
 
-    def lacks_earlier(_: int) -> Integers:
+    def lacks_earlier() -> Integers:
         lacks_previous = reader.count(~reader.follows & _is_within(reader.times, part)) > 0
         return np.flatnonzero(lacks_previous | lacking(reader.times < part.start))
 
-    reader.read(lacks_earlier, lambda _: np.flatnonzero(lacking(reader.times >= part.end)))
+    reader.read(lacks_earlier, lambda: np.flatnonzero(lacking(reader.times >= part.end)))
     numbers = reader.table["number"].to_numpy()
     amounts = np.zeros(len(numbers))
     doubts = np.zeros(len(numbers), np.int8)
@@ -148,8 +148,8 @@ class _Reader:
 
     def read(
         self,
-        lacks_earlier: Callable[[int], Integers],
-        lacks_later: Callable[[int], Integers],
+        lacks_earlier: Callable[[], Integers],
+        lacks_later: Callable[[], Integers],
         until: int = NEVER_US,
     ) -> None:
         """Read until no series lacks rows beyond the time that was reached.
@@ -163,14 +163,12 @@ class _Reader:
         everyone = np.arange(len(self._part.series))
         self._use(self._limited(self._query(everyone, first, last)))
         wanted, step = everyone, margin
-        while first > self._rows.start and len(
-            wanted := np.intersect1d(wanted, lacks_earlier(first))
-        ):
+        while first > self._rows.start and len(wanted := np.intersect1d(wanted, lacks_earlier())):
             step *= _GROWTH
             first, edge = max(self._rows.start, (first - step) // step * step), first
             self._add_nearest(wanted, first, edge, "DESC")
         wanted, step, until = everyone, margin, min(until, self._rows.end)
-        while last < until and len(wanted := np.intersect1d(wanted, lacks_later(last))):
+        while last < until and len(wanted := np.intersect1d(wanted, lacks_later())):
             step *= _GROWTH
             edge, last = last, min(until, (last // step + 2) * step)
             self._add_nearest(wanted, edge, last, "ASC")
@@ -244,7 +242,8 @@ class _Reader:
         columns = ", ".join(
             ["CAST(series AS BIGINT) AS series", "micros", "position", *self._columns]
         )
-        rows = self._rows.between(TagNames.covering(series.values()), start, end, self._columns)
+        stored = self._columns if self._is_counter else [*self._columns, ARRIVAL]
+        rows = self._rows.between(TagNames.covering(series.values()), start, end, stored)
         if len(series) == 1:
             rows = f"(SELECT {wanted[0]} AS series, * FROM {rows})"
         else:
@@ -256,12 +255,13 @@ class _Reader:
         usable = is_usable("quality")
         if self._is_counter:
             return f"SELECT {columns} FROM {rows} WHERE {usable} AND {counters.is_count('number')}"
+        columns += "".join(f", {sql} AS {name}" for name, sql in _DELIVERY.items())
         is_current = f"NOT {is_superseded('quality')}"
         query = f"SELECT {columns}, {usable} AS is_usable FROM {rows} WHERE {is_current}"
         deaths = [(at, it) for at, (topic, _) in series.items() for it in related_topics(topic)[1]]
         if not deaths:
             return query
-        rows = self._rows.between(TagNames({it for _, it in deaths}), start, end, self._columns)
+        rows = self._rows.between(TagNames({it for _, it in deaths}), start, end, stored)
         return (
             f"{query} UNION ALL SELECT {columns}, false FROM {rows} "
             f"JOIN {listed(deaths)} AS s (series, death) ON topic = death WHERE {is_current}"

@@ -8,6 +8,7 @@ import re
 from orderwire.pipeline.decoding.formats.tags.readings import (
     AHEAD_MS_MAX,
     MAYBE_REPEATED,
+    REPLAYED,
     SUPERSEDED,
     USABLE,
 )
@@ -44,6 +45,17 @@ def is_superseded(quality: str) -> str:
 def position(offset: str, quality: str) -> str:
     """Return what orders rows of the same time. A possible repeat never follows its original."""
     return f"(coalesce({offset}, -1) - if({quality} = '{MAYBE_REPEATED}', {2**62}, 0))"
+
+
+def delivery(arrival_ms: str, topic: str, quality: str) -> dict[str, str]:
+    """Return the columns `arrival`, in microseconds or 0 if there is none, and `is_retained`.
+
+    Sparkplug's history has the quality of a retained value, but was not current when it arrived.
+    """
+    return {
+        "arrival": f"if({arrival_ms} BETWEEN 0 AND {2**50}, {arrival_ms} * 1000, 0)",
+        "is_retained": f"if({quality} = '{REPLAYED}', NOT contains({topic}, 'spBv1.0/'), false)",
+    }
 
 
 def is_discounted(micros: str, arrival_ms: str, quality: str, now_us: int) -> str:

@@ -6,7 +6,7 @@ import pyarrow as pa
 from orderwire.pipeline.account.report import GapReport
 from orderwire.pipeline.views import counters
 from orderwire.pipeline.views.calendar import PlantCalendar
-from orderwire.pipeline.views.holding import holding_of
+from orderwire.pipeline.views.holding import HeldRows, holding_of
 from orderwire.pipeline.views.series import related_topics
 
 PIECES = pa.list_(pa.struct({"start": pa.int64(), "end": pa.int64()}))
@@ -28,22 +28,22 @@ def pieces(
     report: GapReport,
     known_us: int,
     topics: pa.Array,
-    times: pa.Array,
-    next_times: pa.Array,
+    *columns: pa.Array,
 ) -> pa.Array:
-    """Return the `PIECES` in which each row held."""
-    starts, ends = times.to_numpy(), next_times.to_numpy()
-    edges = calendar.edges(int(starts.min(initial=known_us)), known_us)
+    """Return the `PIECES` in which each row held. The columns are those of `HeldRows`."""
+    arrays = [each.to_numpy(zero_copy_only=False) for each in columns]
+    edges = calendar.edges(int(arrays[0].min(initial=known_us)), known_us)
     encoded = topics.dictionary_encode()
     found = [np.zeros((3, 0), np.int64)]
     for index, topic in enumerate(encoded.dictionary.to_pylist()):
         own = np.flatnonzero(encoded.indices.to_numpy() == index)
-        at, *bounds = holding_of(report, topic, known_us).pieces(starts[own], ends[own], edges)
+        series = HeldRows(*(each[own] for each in arrays))
+        at, *bounds = holding_of(report, topic, known_us).pieces(series, edges)
         found.append(np.array([own[at], *bounds]))
     joined = np.hstack(found)
     rows, *bounds = joined[:, joined[0].argsort(kind="stable")]
     values = pa.StructArray.from_arrays(bounds, fields=list(PIECES.value_type))
-    return pa.ListArray.from_arrays(np.searchsorted(rows, np.arange(len(times) + 1)), values)
+    return pa.ListArray.from_arrays(np.searchsorted(rows, np.arange(len(topics) + 1)), values)
 
 
 def steps(numbers: pa.Array) -> pa.Array:

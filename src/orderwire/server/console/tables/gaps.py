@@ -1,6 +1,7 @@
 """The gaps that `orderwire lake gaps` reports, for one view of one table."""
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from math import inf
 
 from msgspec.structs import replace
@@ -38,9 +39,10 @@ def read_gaps(table: Scanner, view: View) -> Row:
     The list is complete only from `known_from_ms` to `known_until_ms`.
     """
     report = explained(_report(table), EXPLANATIONS.load(table.lake).values())
-    chosen = _concerning(report, table, view, view.start)
+    in_range = partial(select, start_ns=view.start * NS_PER_MS, end_ns=view.end * NS_PER_MS - 1)
+    chosen = in_range(_concerning(report, table, view))
     sources = selection_of(table, view).sources
-    parts = [_concerning(report, table, source.view, view.start) for source in sources]
+    parts = [in_range(_concerning(report, table, source.view)) for source in sources]
     known = [_known_range(part, view) for part in parts]
     newest = sorted(chosen.gaps, key=lambda gap: gap.bounds[::-1], reverse=True)
     newest = with_summed_startups(newest, STARTUPS_LISTED_MAX)
@@ -87,23 +89,17 @@ def holdings(table: Scanner, views: Sequence[View]) -> list[Holding]:
     except PipelineError:  # `read_gaps` gives the reason
         return [Holding((), known_us=0) for _ in views]
     known_us = known_until(report, table.reading.version(table.name))
-    return [Holding(_concerning(report, table, view, start_ms=0).gaps, known_us) for view in views]
+    return [Holding(_concerning(report, table, view).gaps, known_us) for view in views]
 
 
-def _concerning(report: GapReport, table: Scanner, view: View, start_ms: int) -> GapReport:
-    """Keep what may concern the view's tags or devices, from this time to the view's end."""
+def _concerning(report: GapReport, table: Scanner, view: View) -> GapReport:
+    """Keep what may concern the view's tags or devices, at any time."""
     by = table.grouping(view)
     topics = account_topics(view.topic)
     # The account may know a Kafka topic under another name. Its gaps must then not be hidden.
     if is_topic_column(by) and all(select(report, topics=name).coverage for name in view.device):
         topics += view.device
-    return select(
-        report,
-        topics=topics,
-        sources=view.device if by == "_robot" else (),
-        start_ns=start_ms * NS_PER_MS,
-        end_ns=view.end * NS_PER_MS - 1,
-    )
+    return select(report, topics=topics, sources=view.device if by == "_robot" else ())
 
 
 def _report(table: Scanner) -> GapReport:

@@ -7,7 +7,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.views.holding import Holding
+from orderwire.pipeline.views.holding import HeldRows, Holding
 from orderwire.server.console.polling import Row
 
 STATES_MAX = 32
@@ -19,6 +19,8 @@ _NO_STATE = -1
 _Integers: TypeAlias = npt.NDArray[np.int64]
 _Doubles: TypeAlias = npt.NDArray[np.float64]
 _States: TypeAlias = npt.NDArray[np.int8]
+_Readings: TypeAlias = list[np.ndarray]
+"""Their times, arrivals, whether they are retained, numbers and states."""
 
 
 class HeldSeries:
@@ -29,8 +31,6 @@ class HeldSeries:
         self._end = end
         self._interval = interval
         self._holding = holding
-        self.carried_since = holding.carried_since(start)
-        """The earliest time of a reading that can still hold at the start."""
         self._slots = np.arange(start - start % interval, end, interval)
         """The start of each interval. The arrays from `_min` to `_area` have the same order."""
         self._edges = np.append(self._slots.clip(min=start), end)
@@ -50,10 +50,17 @@ class HeldSeries:
         self._readings: list[tuple[float, float]] = []
         self._carried_ms: int | None = None
         """The time of the last reading before the start."""
-        self._last = np.int64(0), np.float64(np.nan), np.int8(_NO_STATE)
-        """The time, number and state of the latest reading, which may still hold."""
+        self._last = _without_value(0)
+        """The latest reading, which may still hold."""
 
-    def add(self, times: _Integers, numbers: _Doubles, texts: pa.ChunkedArray | None) -> None:
+    def add(
+        self,
+        times: _Integers,
+        arrivals: _Integers,
+        is_retained: npt.NDArray[np.bool_],
+        numbers: _Doubles,
+        texts: pa.ChunkedArray | None,
+    ) -> None:
         """Add the next readings. They may precede the start."""
         states = np.full(len(times), _NO_STATE, np.int8)
         is_inside = times >= self._start
@@ -70,14 +77,14 @@ class HeldSeries:
             self._carried_ms = int(times[~is_inside][-1]) // 1_000
         with np.errstate(over="ignore", invalid="ignore"):
             self._sum[slots] += np.add.reduceat(values, firsts)
-        self._hold(times, numbers, states)
+        self._hold([times, arrivals, is_retained, numbers, states])
 
     def finish(self) -> Row:
         """Return the intervals with a number, and the time in each state.
 
         An interval in which no number held has the plain mean of its readings.
         """
-        self._hold(np.array([self._end]), np.array([np.nan]), np.array([_NO_STATE], np.int8))
+        self._hold(_without_value(self._end))
         with np.errstate(all="ignore"):
             weighted = self._area / (self._held / self._interval)
             means = np.where(self._held > 0, weighted, np.nan_to_num(self._sum) / self._count)
@@ -94,17 +101,15 @@ class HeldSeries:
         return series | {
             "states": self._state_rows(),
             "readings": self._readings if self._count.sum() <= READINGS_MAX else [],
-            "carried_ms": self._carried_ms,
+            "carried_ms": self._carried_ms if self._held.any() or self._state_held.any() else None,
         }
 
-    def _hold(self, times: _Integers, numbers: _Doubles, states: _States) -> None:
+    def _hold(self, readings: _Readings) -> None:
         """Account for the time from the previous reading to the last of these."""
-        time, number, state = self._last
-        times = np.append(time, times)
-        numbers = np.append(number, numbers)
-        states = np.append(state, states)
-        self._last = times[-1], numbers[-1], states[-1]
-        rows, starts, ends = self._holding.pieces(times[:-1], times[1:], self._edges)
+        times, arrivals, is_retained, numbers, states = map(np.append, self._last, readings)
+        self._last = [each[-1:].copy() for each in readings]
+        series = HeldRows(times[:-1], times[1:], arrivals[:-1], is_retained[:-1])
+        rows, starts, ends = self._holding.pieces(series, self._edges)
         self._add_pieces(starts, ends, numbers[rows], states[rows])
 
     def _add_pieces(
@@ -154,6 +159,10 @@ class HeldSeries:
             for text, held, count in sorted(states, key=lambda state: -state[1].sum())
             if count or held.any()
         ]
+
+
+def _without_value(time: int) -> _Readings:
+    return [np.array([each]) for each in (time, 0, False, np.nan, np.int8(_NO_STATE))]
 
 
 def _where(mask: npt.NDArray[np.bool_]) -> slice | npt.NDArray[np.bool_]:

@@ -10,6 +10,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
+from orderwire.pipeline.views.rows import ARRIVAL
+from orderwire.pipeline.views.series import delivery
 from orderwire.server.console.polling import Row
 from orderwire.server.console.tables.gaps import holdings
 from orderwire.server.console.tables.held import HeldSeries
@@ -33,6 +35,7 @@ _INTERVALS_MS = (
     *(count * _DAY for count in (1, 2, 7, 30, 365, 7_300)),
 )
 _LOOKBACKS_MS = (_HOUR, 2 * _DAY, 32 * _DAY)
+_OF_ROW = ("micros", "arrival", "is_retained")
 
 
 class _Key(NamedTuple):
@@ -92,7 +95,7 @@ def _held(table: Scanner, view: View, interval_ms: int) -> tuple[int, list[list[
     }
     _add_earlier_readings(table, view, selection, series)
     rows = 0
-    parts = table.in_order(*view.range_us, _columns(selection), [selection.condition])
+    parts = table.in_order(*view.range_us, _columns(table, view, selection), [selection.condition])
     for part in _read_ahead(parts):
         rows += len(part)
         for source in sources:
@@ -114,16 +117,19 @@ def _read_ahead(parts: Iterator[pa.Table]) -> Iterator[pa.Table]:
             yield part
 
 
-def _columns(selection: ViewSelection) -> list[str]:
+def _columns(table: Scanner, view: View, selection: ViewSelection) -> list[str]:
     columns = [f"{each.condition} AS s{at}" for at, each in enumerate(selection.sources)]
     columns += (f"{number} AS v{at}" for at, number in enumerate(selection.numbers))
     columns += (f"{state} AS text{at}" for at, state in enumerate(selection.states) if state)
+    arrival_ms = f't."{ARRIVAL}"' if table.types.get(ARRIVAL) == pa.int64() else "NULL::BIGINT"
+    marks = ('t."topic"', 't."quality"') if view.tag else ("NULL", "NULL")
+    columns += (f"{sql} AS {name}" for name, sql in delivery(arrival_ms, *marks).items())
     return columns
 
 
 def _rows_of(source: int, rows: pa.Table) -> pa.Table:
     """Return the times and values of one source."""
-    names = [name for name in rows.column_names if name.startswith(("micros", "v", "text"))]
+    names = [name for name in rows.column_names if name.startswith((*_OF_ROW, "v", "text"))]
     return rows.select(names).filter(rows[f"s{source}"])
 
 
@@ -134,25 +140,27 @@ def _add(series: HeldSeries, number: int, rows: pa.Table) -> bool:
         rows = rows.filter(rows[name].is_valid())
     if len(rows):
         texts = rows[f"text{number}"] if f"text{number}" in rows.column_names else None
-        series.add(rows["micros"].to_numpy(), rows[name].to_numpy(), texts)
+        times, arrivals, is_retained = (rows[each].to_numpy() for each in _OF_ROW)
+        series.add(times, arrivals, is_retained, rows[name].to_numpy(), texts)
     return len(rows) > 0
 
 
 def _add_earlier_readings(
     table: Scanner, view: View, selection: ViewSelection, series: dict[_Key, HeldSeries]
 ) -> None:
-    """Give each series its last reading before the range, unless a gap lies between them."""
+    """Give each series its last reading before the range."""
     sources = ", ".join(f"s{at}" for at in range(len(selection.sources)))
+    columns = _columns(table, view, selection)
     for number, sql in enumerate(selection.numbers):
         lacking = [key for key in series if key.number == number]
-        names = ["micros", "position", f"v{number}"]
+        names = [*_OF_ROW, "position", f"v{number}"]
         names += [f"text{number}"] if selection.states[number] else []
         last = ", ".join(f"arg_max_null({it}, (micros, position)) AS {it}" for it in names)
         for start, end in _earlier_ranges(table, view):
-            if not (lacking := [key for key in lacking if series[key].carried_since < end]):
+            if not lacking:
                 break
             conditions = [any_of(selection.sources[key.source].condition for key in lacking)]
-            rows = table.rows(start, end, _columns(selection), [*conditions, f"{sql} IS NOT NULL"])
+            rows = table.rows(start, end, columns, [*conditions, f"{sql} IS NOT NULL"])
             found = table.run(f"SELECT {sources}, {last} FROM {rows} GROUP BY {sources}")
             found = found.sort_by(ORDER)
             lacking = [
