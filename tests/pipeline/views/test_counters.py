@@ -32,6 +32,9 @@ SUMS = {
     "a meter with five digits": ([99_996, 99_998, 1, 3], 7),
     "a reset near a limit": ([65_000, 65_001, 1, 2], 3),
     "noise": ([100.25, *random.Random(1).choices([99.75, 100, 100.25], k=999), 101], 0.75),
+    "a read error and then a dip": ([500, 501, 502, 65_535, 0, 505, 506], 6),
+    "a read error and then a reset": ([500, 501, 502, 65_535, 1, 2, 3], 5),
+    "old values are sent again": ([1_087, 1_088, 1_088.5, 1_086, 1_086.5, 1_087, 1_089, 1_090], 3),
     "one reading": ([5], 0),
 }
 

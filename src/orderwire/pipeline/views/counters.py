@@ -19,7 +19,7 @@ A `jump` counts, but more than doubles the value with a step that dwarfs its nei
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -103,7 +103,16 @@ def _spike_length(earlier: Sequence[float], landing: float) -> int:
             usual = max(abs(landing - level), abs(level - before[0]))
             if min(spike) - level > max(_USUAL_STEPS * usual, max(spike) - min(spike)):
                 return length
-    return 0
+    if len(earlier) < 3:
+        return 0
+    # A single jump is also a spike if a dip or a reset follows it.
+    first, level, last = earlier[-3:]
+    return int(landing < level and level > first and _is_jump(last - level, level - first, level))
+
+
+def _is_jump(step: Any, usual: Any, level: Any) -> Any:
+    """Takes numbers, or arrays of them."""
+    return step > np.maximum(_JUMP_STEPS * usual, abs(level))
 
 
 def _is_jitter(level: float, ahead: Sequence[float]) -> bool:
@@ -112,7 +121,11 @@ def _is_jitter(level: float, ahead: Sequence[float]) -> bool:
     if depth > depth_max:
         return False
     wavers = any(depth / 4 <= first - second <= depth_max for first, second in pairwise(ahead))
-    return wavers or max(ahead[:3]) >= level
+    if wavers or max(ahead[:3]) >= level:
+        return True
+    # Old values that are sent again end with a jump. After a partial reset, the pace stays.
+    climb = [second - first for first, second in pairwise(ahead) if first < level]
+    return max(ahead) >= level and climb[-1] > _USUAL_STEPS * max(climb[:-1])
 
 
 def _dip_length(level: float, ahead: Sequence[float]) -> int:
@@ -136,7 +149,7 @@ def _lasting_steps(numbers: _Doubles) -> tuple[_Doubles, _Doubts]:
     increases = differences.clip(0)
     padded = np.concatenate([[0], increases, [0]])
     usual = np.maximum(padded[:-2], padded[2:])
-    is_jump = (usual > 0) & (increases > np.maximum(_JUMP_STEPS * usual, abs(old)))
+    is_jump = (usual > 0) & _is_jump(increases, usual, old)
     doubts = np.where(differences < 0, _RESET, _JUMP * is_jump).astype(np.int8)
     restarts = np.flatnonzero((differences < 0) & (new < old / 2))
     increases[restarts] = new[restarts].clip(0)
