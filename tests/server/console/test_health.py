@@ -92,8 +92,9 @@ def test_a_bridge_whose_link_has_stalled_is_not_known_to_record(ahead_ms):
         return verdict(fleet(*roster.rows(logged_ms + age_ms)), lake())
 
     roster, now_ms = SourceRoster(), time.time_ns() // 10**6
-    assert after(1, unstored_ms=2_000, interval_ms=30_000, age_ms=29_000) == ("good", "")
-    assert after(2, unstored_ms=12_000) == (
+    assert after(1, unstored_ms=1_000, interval_ms=30_000, age_ms=29_000) == ("good", "")
+    assert after(2, unstored_ms=4_000, age_ms=3_000) == ("good", "")
+    assert after(2, unstored_ms=4_000, age_ms=8_000) == (
         "unknown",
         "It is not yet known whether plant recorded everything in the last 12 seconds.",
     )

@@ -17,7 +17,6 @@ from orderwire.server.console.polling import PollResult, Reading, Row
 SNAPSHOT_AGE_MAX_S = 10.0
 BACKLOG_AGE_MAX_S = 60.0
 UNCONFIRMED_MAX_S = 8.0
-"""A working MQTT bridge confirms its recording until a few seconds before each heartbeat."""
 BEHIND_MAX_S = 900.0
 """How far the tables may lag, beyond their ingest's interval."""
 RECENT_LOSS_S = 86_400.0

@@ -13,6 +13,8 @@ from orderwire.server.console.polling import Row
 LOSSES_MAX = 100
 """The latest losses of a source that are listed. Its totals include all."""
 CERTIFICATE_WARNING_S = 30 * 86_400
+USUAL_LAG_S = 2.0
+"""A working MQTT bridge covers the time until less than this before each heartbeat."""
 
 
 @dataclass(frozen=True)
@@ -132,7 +134,7 @@ class SourceSummary:
             "switched_off": all(run.is_switched_off(now_ms) for run in self._current),
             "problem": state not in ("online", "finished"),
             "status_age_s": _age_s(self._latest.logged_ms, now_ms),
-            "unconfirmed_s": max(map(_unconfirmed_s, online), default=0),
+            "unconfirmed_s": max((_unconfirmed_s(run, now_ms) for run in online), default=0),
             "record_age_s": None if last_record_ms is None else _age_s(last_record_ms, now_ms),
             "rate": sum(run.rate for run in online) if online else None,
             "estimated_backlog": fixed["backlog"] + round(unreported),
@@ -183,14 +185,15 @@ def _age_s(time_ms: int, now_ms: int) -> float:
     return max(0, now_ms - time_ms) / 1_000
 
 
-def _unconfirmed_s(run: Run) -> float:
-    """Return for how long before its heartbeat an MQTT bridge could not yet rule out a loss.
+def _unconfirmed_s(run: Run, now_ms: int) -> float:
+    """Return for how long an MQTT bridge has been unable to rule out a loss.
 
     A healthy DDS bridge can be a minute behind, because it waits for earlier samples.
     """
     if run.identity.kind != "mqtt":
         return 0
-    return max(0, run.heartbeat.time_ns - run.covered_ns) / NS_PER_S
+    lag_s = (run.heartbeat.time_ns - run.covered_ns) / NS_PER_S
+    return lag_s + _age_s(run.logged_ms, now_ms) if lag_s > USUAL_LAG_S else 0
 
 
 def _log_ms(run: Run, time_ns: int) -> int:
