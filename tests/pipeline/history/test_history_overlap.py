@@ -77,10 +77,27 @@ def parts_csv(times, stamp=lambda seconds: seconds):
     return "time,good,serial\n" + "".join(lines)
 
 
+def received_lines(topic, messages):
+    lines = (
+        {"tst": iso(when), "topic": topic, "payload": json.dumps(payload)}
+        for when, payload in messages.items()
+    )
+    return "\n".join(map(json.dumps, lines))
+
+
 def check_parts(plant, times):
     rows = plant.rows("tag", "number")
     assert sorted(n for tag, n in rows if tag == "serial") == [part(t)["serial"] for t in times]
     assert Counter(tag for tag, _ in rows)["good"] == len(times)
+
+
+def imported(plant, tag=None):
+    """Return the second and the number of each imported row."""
+    return [
+        (round(datetime.fromisoformat(f"{when}Z").timestamp() - at(0) / SECOND), number)
+        for when, own, number, live in plant.rows("_time", "tag", "number", "_timestamp_ms")
+        if not live and tag in (None, own)
+    ]
 
 
 CLOCKS = {
@@ -114,11 +131,8 @@ def test_mosquitto_subs_file_of_a_burst_at_the_start(plant, bridge):
     for each in times:
         bridge.receive(each, part(each))
     bridge.ingest(10)
-    lines = (
-        {"tst": iso(each - 0.02), "topic": bridge.press, "payload": json.dumps(part(each))}
-        for each in times
-    )
-    done = plant.load("\n".join(map(json.dumps, lines)), topic=None)
+    content = received_lines(bridge.press, {each - 0.02: part(each) for each in times})
+    done = plant.load(content, topic=None)
     assert (done.rows, done.recorded, done.errors) == (0, 40, [])
 
 
@@ -151,12 +165,84 @@ def test_a_time_whose_readings_all_waited_is_not_filled(plant, bridge):
     assert (done.rows, done.recorded) == (0, 2)
 
 
-def test_a_replayed_value_gets_its_time(plant, bridge):
+@pytest.mark.parametrize("has_queued", [False, True])
+def test_a_replayed_value_is_the_last_equal_reading_of_its_outage(plant, bridge, has_queued):
     bridge.receive(5, {"on": 1})
+    if has_queued:
+        bridge.receive(99.9, {"on": 0}, WAITED)
     bridge.receive(100, {"on": 0}, {"mqtt-replayed": "1"})
+    bridge.receive(100.2, {"on": 0})
     bridge.ingest(200, ("disconnected", 10, 100))
-    plant.load(f"time,on\n{iso(5.1)},1\n{iso(99)},0\n", topic=bridge.press)
-    assert plant.rows("number", "quality") == [(1, None), (0, None), (0, "replayed")]
+    states = {5.1: 1, 20: 0, 40: 1, 60: 0, 100.2: 0}
+    content = "time,on\n" + "".join(f"{iso(when)},{on}\n" for when, on in states.items())
+    for _ in range(2):
+        plant.load(content, topic=bridge.press)
+        assert imported(plant) == [(20, 0), (40, 1)][has_queued:]
+
+
+@pytest.mark.parametrize("ahead_s", [0, 7])
+def test_readings_that_a_device_buffered_are_found_by_their_arrival(plant, bridge, ahead_s):
+    """The server returns at 130 s. The device sends what it has kept, and the bridge follows."""
+    times = range(10, 200, 2)
+    lost = [100, 102]
+    for each in times:
+        if each not in lost:
+            arrival = 132 + each / 1e4 if 100 <= each <= 132 else each + 0.01
+            bridge.receive(arrival, {"timestamp": iso(each)} | part(each))
+    bridge.ingest(300, ("disconnected", 99, 132))
+    content = parts_csv(times, lambda seconds: ahead_s + (130 if 102 < seconds < 130 else seconds))
+    plant.load(content, topic=bridge.press)
+    assert sorted(value for _, value in imported(plant) if value != 1) == [100_000, 102_000]
+
+
+def test_other_topics_show_the_clock_of_a_topic_whose_values_repeat(plant, bridge):
+    press, oven = bridge.press, f"{bridge.source}/oven"
+    lines = ["time,topic,serial,kw"]
+    for each in range(10, 300, 5):
+        is_lost, has_waited = 150 <= each < 200, 100 <= each < 150
+        kw = each // 5 % 2
+        lines += [f"{iso(each + 7)},{press},{each},", f"{iso(each + 7)},{oven},,{kw}"]
+        if not (is_lost or has_waited):
+            bridge.press = press
+            bridge.receive(each, {"serial": each})
+        if not is_lost:
+            bridge.press = oven
+            arrival = 199 + each / 1e4 if has_waited else each + 0.01
+            bridge.receive(arrival, {"timestamp": iso(each), "kw": kw})
+    bridge.ingest(400, ("disconnected", 99, 199))
+    plant.load("\n".join(lines) + "\n", topic=None)
+    assert [when - 7 for when, _ in imported(plant, "kw")] == list(range(150, 200, 5))
+
+
+@pytest.mark.parametrize("age_s", [30, 300, 86_400])
+def test_a_lines_arrival_decides_whether_it_fell_in_a_gap(plant, bridge, monkeypatch, age_s):
+    """The file lacks the messages that waited, whose equal values are therefore no partners."""
+    monkeypatch.setattr(matching, "PERIOD_BYTES", 4_000)
+    monkeypatch.setattr(matching, "_SAMPLE_BYTES", 500)
+    sent = {each: {"timestamp": iso(each - age_s)} | part(each) for each in range(5, 1_500, 10)}
+    for each in list(sent):
+        if 1_000 < each < 1_020:
+            bridge.receive(1_100, sent.pop(each), WAITED)
+        elif not 1_020 < each < 1_100:
+            bridge.receive(each, sent[each])
+    bridge.ingest(1_600, ("disconnected", 1_000, 1_100))
+    for _ in range(2):
+        plant.load(received_lines(bridge.press, sent), topic=None)
+        check_parts(plant, range(5, 1_500, 10))
+    assert imported(plant, "good") == [(each - age_s, 1) for each in range(1_025, 1_100, 10)]
+
+
+def test_a_lines_arrival_finds_the_rows_that_lack_its_own_time(plant, bridge):
+    """Only the import knows the time field."""
+    sent = {each: {"made": iso(each - 86_400)} | part(each) for each in range(5, 200, 10)}
+    for each, payload in sent.items():
+        if 100 < each < 120:
+            bridge.receive(150, payload, WAITED)
+        elif not 120 < each < 150:
+            bridge.receive(each, payload)
+    bridge.ingest(300, ("disconnected", 100, 150))
+    plant.load(received_lines(bridge.press, sent), topic=None, time_field="made")
+    check_parts(plant, sent)
 
 
 @pytest.mark.parametrize("clock", ["device", "receipt"])

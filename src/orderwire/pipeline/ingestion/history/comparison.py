@@ -25,8 +25,6 @@ from orderwire.pipeline.log.arrays import as_mask, numbered
 _US_PER_MS = 1_000
 _LEAD_US = 86_400_000_000
 """A series counts as live from this long before its first row, which allows for a wrong zone."""
-_IMPORTED = -1
-"""The arrival of a row that has none."""
 
 
 def verdicts(
@@ -43,7 +41,8 @@ def verdicts(
         stored: The table's rows around them, with the same columns.
         recording: That of each topic.
     """
-    times_us = _times_us(readings)
+    received_us = _received_us(readings)
+    has_both_times = as_mask(readings[RECORD_TIME].is_valid())
     of_files = _rows_by_topic(readings)
     is_live_series = np.zeros(len(readings), bool)
     is_open = np.ones(len(readings), bool)
@@ -52,8 +51,8 @@ def verdicts(
         if starts_us:
             tags = pc.index_in(readings["tag"].take(rows), pa.array([*starts_us]))
             own_starts_us = pa.array([*starts_us.values()]).take(tags).fill_null(NEVER_US)
-            is_live_series[rows] = times_us[rows] >= own_starts_us.to_numpy() - _LEAD_US
-            is_certain = within(times_us[rows], times.covered, -SKEW_MAX_US)
+            is_live_series[rows] = received_us[rows] >= own_starts_us.to_numpy() - _LEAD_US
+            is_certain = within(received_us[rows], times.covered, -SKEW_MAX_US)
             is_open[rows] = ~(is_live_series[rows] & is_certain)
 
     ends = [each for topic in of_files for each in outage_ends(recording[topic].times)]
@@ -63,19 +62,20 @@ def verdicts(
     values = _numbered(both, ["tag", "number", "text", "bytes"])
     stamped = Collected(_times_us(both), _numbered(both, ["tag"]), values)
     of_others = stamped.take(np.arange(len(readings), len(both)))
-    arrivals_us = _arrivals_us(others)
-    is_queued = as_mask(pc.is_in(others["quality"], pa.array([QUEUED, REPLAYED])))
+    arrivals_us = _received_us(others)
+    is_live = as_mask(others[RECORD_TIME].is_valid())
+    is_queued, is_replayed = (as_mask(pc.equal(others["quality"], it)) for it in (QUEUED, REPLAYED))
 
     topics = {}
     of_table = _rows_by_topic(others)
     for topic, rows in of_files.items():
         own = of_table.get(topic, rows[:0])
-        imported, live = own[arrivals_us[own] == _IMPORTED], own[arrivals_us[own] != _IMPORTED]
+        imported, live = own[~is_live[own]], own[is_live[own]]
+        of_lines = (each[rows] for each in (received_us, has_both_times, origins, is_live_series))
+        of_live = (each[live] for each in (arrivals_us, is_queued, is_replayed))
         topics[topic] = (
-            FileRows(stamped.take(rows), origins[rows], is_live_series[rows]),
-            TableRows(
-                of_others.take(imported), of_others.take(live), arrivals_us[live], is_queued[live]
-            ),
+            FileRows(stamped.take(rows), *of_lines),
+            TableRows(of_others.take(imported), of_others.take(live), *of_live),
         )
     found = np.empty(len(readings), np.int8)
     for rows, own in zip(of_files.values(), overlap.verdicts(topics, recording), strict=True):
@@ -94,25 +94,21 @@ class _NearbyRows:
 
     def __init__(self, readings: pa.Table, outage_ends: list[tuple[int, int]]) -> None:
         self._series = _series(readings).unique()
-        self._keys = np.unique(self._keys_of(readings, _times_us(readings)))
+        self._keys = np.unique(self._keys_of(readings))
         self._outage_ends = outage_ends
 
     def select(self, rows: pa.Table) -> pa.Table:
-        """A replay without a time and a possible repeat are no readings of their own."""
-        is_reading = pc.and_(
-            rows[TIME.name].is_valid(), pc.not_equal(rows["quality"], MAYBE_REPEATED)
-        )
+        """A superseded value without a time and a possible repeat are no readings of their own."""
+        has_time = pc.or_(rows[TIME.name].is_valid(), pc.equal(rows["quality"], REPLAYED))
+        is_reading = pc.and_(has_time, pc.not_equal(rows["quality"], MAYBE_REPEATED))
         rows = rows.filter(pc.and_(is_reading, pc.is_in(_series(rows), self._series)))
-        arrivals_us = _arrivals_us(rows)
-        is_near = within(arrivals_us, self._outage_ends, NEARBY_US)
-        for times_us in (_times_us(rows), arrivals_us.clip(0)):
-            keys = self._keys_of(rows, times_us)
-            is_near |= np.isin(keys[:, None] + [-1, 0, 1], self._keys).any(axis=1)
-        return rows.filter(is_near)
+        is_near = np.isin(self._keys_of(rows)[:, :, None] + [-1, 0, 1], self._keys).any(axis=(0, 2))
+        return rows.filter(is_near | within(_received_us(rows), self._outage_ends, NEARBY_US))
 
-    def _keys_of(self, rows: pa.Table, times_us: np.ndarray) -> np.ndarray:
-        """Number each series' steps of `NEARBY_US`."""
+    def _keys_of(self, rows: pa.Table) -> np.ndarray:
+        """Number each series' steps of `NEARBY_US`, by the rows' times and by their arrivals."""
         numbers = pc.index_in(_series(rows), self._series).cast(pa.int64()).to_numpy()
+        times_us = np.stack([_times_us(rows), _received_us(rows)])
         keys: np.ndarray = (numbers << 32) + times_us // NEARBY_US
         return keys
 
@@ -122,13 +118,19 @@ def _series(rows: pa.Table) -> pa.ChunkedArray:
 
 
 def _times_us(rows: pa.Table) -> np.ndarray:
-    times_us: np.ndarray = rows[TIME.name].cast(pa.int64()).to_numpy()
+    """Return each row's time, or else its arrival."""
+    times_us: np.ndarray = pc.coalesce(*_both_times_us(rows)).to_numpy()
     return times_us
 
 
-def _arrivals_us(rows: pa.Table) -> np.ndarray:
-    found: np.ndarray = pc.multiply(rows[RECORD_TIME], _US_PER_MS).fill_null(_IMPORTED).to_numpy()
-    return found
+def _received_us(rows: pa.Table) -> np.ndarray:
+    """Return each row's arrival, or else its time."""
+    times_us: np.ndarray = pc.coalesce(*reversed(_both_times_us(rows))).to_numpy()
+    return times_us
+
+
+def _both_times_us(rows: pa.Table) -> list[pa.ChunkedArray]:
+    return [rows[TIME.name].cast(pa.int64()), pc.multiply(rows[RECORD_TIME], _US_PER_MS)]
 
 
 def _rows_by_topic(rows: pa.Table) -> dict[str, np.ndarray]:

@@ -17,7 +17,7 @@ from orderwire.pipeline.ingestion.history.csv_reader import CsvReader
 from orderwire.pipeline.ingestion.history.entries import EntryContext
 from orderwire.pipeline.ingestion.history.findings import LineError, LineTally
 from orderwire.pipeline.ingestion.history.json_reader import JsonReader
-from orderwire.pipeline.ingestion.history.matching import READINGS, WaitingFile, write_waiting
+from orderwire.pipeline.ingestion.history.matching import ROWS, WaitingFile, write_waiting
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.history.point_reader import PointReader
 from orderwire.pipeline.ingestion.history.reader import EntryReader, Row, UntimedError
@@ -60,7 +60,8 @@ class _EarlierImport:
     """Otherwise a reading may get another tag or become a quality, if it keeps its time."""
     former: list[Row] = field(default_factory=list)
     """One reading of each such line."""
-    replacements: set[Row] = field(default_factory=set)
+    replacements: set[tuple[object, ...]] = field(default_factory=set)
+    """The rows that this import has for them, without their arrivals."""
 
     def differs(self, context: EntryContext, text: str, rows: Sequence[Row]) -> bool:
         kept = set(map(_compared, rows))
@@ -70,7 +71,7 @@ class _EarlierImport:
                 if old[0] in times and all(new[2] != old[2] for new in rows):
                     continue
                 self.former.append(old)
-                self.replacements.add(next((new for new in rows if new[2] == old[2]), rows[0]))
+                self.replacements.add(next((new for new in rows if new[2] == old[2]), rows[0])[:-1])
                 return True
         return False
 
@@ -79,7 +80,7 @@ class _EarlierImport:
 
         In another time zone, a constant tag has mostly the same readings, which prove nothing.
         """
-        return [each for each in self.former if each not in self.replacements] or self.former
+        return [each for each in self.former if each[:-1] not in self.replacements] or self.former
 
 
 def decode(
@@ -166,5 +167,5 @@ def _read(
 
 
 def _write(rows: Sequence[Row], folder: Location, origin: Location) -> WaitingFile:
-    columns = [list(map(itemgetter(at), rows)) for at in range(len(READINGS))]
-    return write_waiting(pa.table(columns, READINGS), folder, origin)
+    columns = [list(map(itemgetter(at), rows)) for at in range(len(ROWS))]
+    return write_waiting(pa.table(columns, ROWS), folder, origin)

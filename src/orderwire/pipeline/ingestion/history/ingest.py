@@ -333,9 +333,7 @@ class _Run:
         }
         found = []
         for period in periods:
-            wide = period.widened()
-            first_ms = wide.first_us // _US_PER_MS
-            last_ms = wide.last_us // _US_PER_MS
+            first_ms, last_ms = (at // _US_PER_MS for at in period.widened(*period.span()))
             files = [
                 path
                 for path, own in bounds.items()

@@ -11,6 +11,7 @@ gets the value as often as any one file has it, and `_offset` numbers the readin
 
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 import numpy as np
@@ -18,20 +19,28 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
+from orderwire.base.intervals import Interval
 from orderwire.base.tabular.locations import Location, open_output
 from orderwire.pipeline.decoding.formats.tags.columns import METADATA, SORT_ORDER, STORED
 from orderwire.pipeline.decoding.kinds import TIME
 from orderwire.pipeline.ingestion.history import comparison
 from orderwire.pipeline.ingestion.history.comparison import distinct
-from orderwire.pipeline.ingestion.history.overlap import NEARBY_US, ImportVerdict, LiveTopic
+from orderwire.pipeline.ingestion.history.overlap import (
+    NEARBY_US,
+    ImportVerdict,
+    LiveTimes,
+    LiveTopic,
+)
+from orderwire.pipeline.ingestion.history.pairing import SKEW_MAX_US
 from orderwire.pipeline.ingestion.history.series import RECORD_TIME
 from orderwire.pipeline.log.arrays import numbered
 from orderwire.pipeline.spark.sizes import groups_of
 from orderwire.pipeline.storage.parts import PartWriter, dataset
 
 READINGS = pa.schema(column for column in STORED if column.name not in METADATA.names)
-_ROWS = READINGS.append(STORED.field(RECORD_TIME))
-_WAITING = pa.schema([*_ROWS, ("origin", pa.int64()), ("is_committed", pa.bool_())])
+ROWS = READINGS.append(STORED.field(RECORD_TIME))
+"""A file's reading has a record time only if its line has an arrival besides its own time."""
+_WAITING = pa.schema([*ROWS, ("origin", pa.int64()), ("is_committed", pa.bool_())])
 PERIOD_BYTES = 24 << 20
 """The readings of one task, and the stored rows that it compares with them at a time."""
 _GROUP_BYTES = 256 << 10
@@ -53,6 +62,8 @@ class WaitingFile(NamedTuple):
     size_bytes: int
     times_us: np.ndarray
     """The times of evenly spaced rows, including the first and the last."""
+    arrivals_us: Sequence[int]
+    """The least and the greatest record time, if any row has one."""
     topics: list[str]
     is_committed: bool = False
     """Whether they only show which values have preceded the following lines."""
@@ -69,20 +80,26 @@ class ImportPeriod(NamedTuple):
     last_us: int
     waiting: list[WaitingFile]
     """In the order of their lines."""
+    arrivals_us: Sequence[int] = ()
+    """No reading's record time is outside the range of these."""
     stored: Sequence[str] = ()
     recording: Mapping[str, LiveTopic] = {}
 
     def with_waiting(self, files: Sequence[WaitingFile]) -> "ImportPeriod":
-        """Give it those of the files that may have readings in the `widened` period."""
-        first_us, last_us, *_ = self.widened()
-        own = [it for it in files if it.times_us[0] <= last_us and first_us <= it.times_us[-1]]
-        return self._replace(waiting=own)
+        """Give it those of the files that may have readings in its `widened` span."""
+        return self._replace(waiting=_during(files, *self.widened(*self.span())))
 
-    def widened(self) -> "ImportPeriod":
-        """Include the readings and rows that decide whether one of its own has a partner."""
-        outages = (at for _, times in self.recording.values() for it in times.outages for at in it)
-        times_us = [self.first_us, self.last_us, *outages]
-        return self._replace(first_us=min(times_us) - NEARBY_US, last_us=max(times_us) + NEARBY_US)
+    def span(self) -> Interval:
+        """Return the range of its readings' times and arrivals."""
+        times_us = [self.first_us, self.last_us, *self.arrivals_us]
+        return min(times_us), max(times_us)
+
+    def widened(self, first_us: int, last_us: int) -> Interval:
+        """Include the readings and rows that decide whether those of a time have partners."""
+        outages = {each for _, times in self.recording.values() for each in times.outages}
+        near = LiveTimes(outages=[*outages]).near(first_us, last_us).outages
+        times_us = [first_us, last_us, *chain.from_iterable(near)]
+        return min(times_us) - NEARBY_US, max(times_us) + NEARBY_US
 
 
 class Matched(NamedTuple):
@@ -104,18 +121,20 @@ class Matched(NamedTuple):
 
 
 def write_waiting(readings: pa.Table, folder: Location, origin: Location) -> WaitingFile:
-    """Write at least one row with the columns of `READINGS`."""
+    """Write at least one row with the columns of `ROWS`."""
     readings = readings.sort_by(TIME.name)
     rows = len(readings)
     size = readings.nbytes
     path = folder / f"{uuid.uuid4().hex}.parquet"
     with open_output(path) as output:
         group_rows = max(1, rows * _GROUP_BYTES // size)
-        pq.write_table(readings, output, group_rows, write_statistics=[TIME.name])
+        pq.write_table(readings, output, group_rows, write_statistics=[TIME.name, RECORD_TIME])
     sampled = np.linspace(0, rows - 1, 2 + size // _SAMPLE_BYTES).astype(int)
     times_us = readings[TIME.name].cast(pa.int64()).to_numpy()[sampled]
     topics = readings["topic"].unique().to_pylist()
-    return WaitingFile(str(path), str(origin), rows, size, times_us, topics)
+    return WaitingFile(
+        str(path), str(origin), rows, size, times_us, _arrival_range(readings), topics
+    )
 
 
 def periods_of(files: Sequence[WaitingFile]) -> Iterator[ImportPeriod]:
@@ -127,12 +146,13 @@ def periods_of(files: Sequence[WaitingFile]) -> Iterator[ImportPeriod]:
     shares = np.cumsum(weights[order]) // PERIOD_BYTES
     starts = np.unique(times[order][np.diff(shares, prepend=-1) > 0]).tolist()
     for start, end in zip(starts, [*starts[1:], int(times.max()) + 1], strict=True):
-        yield ImportPeriod(start, end - 1, []).with_waiting(files)
+        own = _during(files, start, end - 1)
+        yield ImportPeriod(start, end - 1, own, [at for each in own for at in each.arrivals_us])
 
 
 def write_new(folder: Location, horizon_us: int, period: ImportPeriod) -> Matched:
     """Write the readings of a period that the table lacks, each once."""
-    readings = _without_repeats(_waiting_rows(period))
+    readings = _without_repeats(_waiting_rows(period, _within(period)))
     missing, stored_at_place = _missing(period, readings)
     if not len(missing):
         return Matched({})
@@ -170,7 +190,7 @@ def is_mostly_stored(period: ImportPeriod) -> bool:
     A few may match by chance.
     """
     keys = [*_IDENTITY, "quality"]
-    wanted = distinct(_identities(_waiting_rows(period)), keys)
+    wanted = distinct(_identities(_waiting_rows(period, _within(period))), keys)
     rows = _stored_rows(period.stored, _within(period), wanted)
     counts = sum(_counts(wanted, stored, keys) for stored in rows)
     return bool(2 * np.count_nonzero(counts) >= len(wanted))
@@ -186,16 +206,33 @@ def _verdicts(period: ImportPeriod, readings: pa.Table) -> np.ndarray:
     has_account = any(times.covered or times.expected for _, times in period.recording.values())
     if not (period.stored or has_account) and len({each.origin for each in period.waiting}) == 1:
         return np.full(len(readings), ImportVerdict.NEW)
-    wide = period.widened()
-    outside = ~_within(period) & pc.field("topic").isin(readings["topic"].unique())
-    both = pa.concat_tables([readings, _without_repeats(_waiting_rows(wide, outside))])
-    first_ms, last_ms = wide.first_us // _US_PER_MS, wide.last_us // _US_PER_MS
-    has_arrived = (pc.field(RECORD_TIME) >= first_ms) & (pc.field(RECORD_TIME) <= last_ms)
-    stored = _stored_rows(period.stored, _within(wide) | has_arrived, both)
+    is_near = _surroundings(period, readings)
+    outside = is_near & ~_within(period) & pc.field("topic").isin(readings["topic"].unique())
+    both = pa.concat_tables([readings, _without_repeats(_waiting_rows(period, outside))])
+    stored = _stored_rows(period.stored, is_near, both)
     origins = both["origin"].to_numpy()
     return comparison.verdicts(_identities(both), origins, stored, period.recording)[
         : len(readings)
     ]
+
+
+def _surroundings(period: ImportPeriod, readings: pa.Table) -> pc.Expression:
+    """Select the readings and rows that decide whether a period's readings have partners.
+
+    A gateway's readings may arrive days after their times. Only its topics are read that far.
+    """
+
+    def around(first_us: int, last_us: int) -> pc.Expression:
+        first_us, last_us = period.widened(first_us, last_us)
+        return _within(ImportPeriod(first_us, last_us, [])) | _has_arrived(first_us, last_us)
+
+    is_near = around(period.first_us, period.last_us)
+    far = readings.filter(
+        ~_has_arrived(period.first_us - SKEW_MAX_US, period.last_us + SKEW_MAX_US)
+    )
+    if arrivals_us := _arrival_range(far):
+        is_near |= around(*arrivals_us) & pc.field("topic").isin(far["topic"].unique())
+    return is_near
 
 
 def _missing(period: ImportPeriod, readings: pa.Table) -> tuple[np.ndarray, np.ndarray]:
@@ -251,11 +288,24 @@ def _within(period: ImportPeriod) -> pc.Expression:
     return (pc.field(TIME.name) >= first) & (pc.field(TIME.name) <= last)
 
 
-def _waiting_rows(period: ImportPeriod, condition: pc.Expression | None = None) -> pa.Table:
-    """Return a period's readings, with `is_committed` and a number for their `origin`."""
+def _has_arrived(first_us: int, last_us: int) -> pc.Expression:
+    arrival_ms = pc.field(RECORD_TIME)
+    return (arrival_ms >= first_us // _US_PER_MS) & (arrival_ms <= last_us // _US_PER_MS)
+
+
+def _arrival_range(readings: pa.Table) -> list[int]:
+    bounds_ms = pc.min_max(readings[RECORD_TIME]).as_py().values()
+    return [each * _US_PER_MS for each in bounds_ms if each is not None]
+
+
+def _during(files: Sequence[WaitingFile], first_us: int, last_us: int) -> list[WaitingFile]:
+    return [it for it in files if it.times_us[0] <= last_us and first_us <= it.times_us[-1]]
+
+
+def _waiting_rows(period: ImportPeriod, wanted: pc.Expression) -> pa.Table:
+    """Return readings of a period's files, with `is_committed` and a number for their `origin`."""
     origins = dict.fromkeys(file.origin for file in period.waiting)
     numbers = {origin: number for number, origin in enumerate(origins)}
-    wanted = _within(period) if condition is None else _within(period) & condition
     batches = []
     for file in period.waiting:
         for batch in _scan([file.path], wanted):
@@ -277,11 +327,11 @@ def _stored_rows(
 
 def _scan(files: Sequence[str], condition: pc.Expression) -> Iterator[pa.RecordBatch]:
     """Read one row group at a time, because a scanner reads ahead without a limit in bytes."""
-    for file in dataset(files, _ROWS).get_fragments() if files else ():
+    for file in dataset(files, ROWS).get_fragments() if files else ():
         # Arrow cannot compare the statistics of the string views that delta-rs writes.
         early = None if pa.string_view() in file.physical_schema.types else condition
-        for group in file.split_by_row_group(early, _ROWS):
-            rows = group.to_table(_ROWS, filter=early, use_threads=False)
+        for group in file.split_by_row_group(early, ROWS):
+            rows = group.to_table(ROWS, filter=early, use_threads=False)
             rows = rows.filter(condition) if early is None else rows
             yield from filter(len, rows.to_batches())
 

@@ -7,6 +7,7 @@ those that another file has supplied.
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import IntEnum
+from functools import partial
 from typing import NamedTuple, Self
 
 import numpy as np
@@ -18,6 +19,7 @@ from orderwire.pipeline.ingestion.history.pairing import (
     Collected,
     pairs,
     pairs_in_order,
+    pairs_with_last,
     skew_us,
 )
 
@@ -25,7 +27,7 @@ NEVER_US = 2**62
 EDGE_US = 500_000
 """This near to the end of a covered time, a reading is imported unless it has a partner."""
 BACKLOG_US = 3_000_000
-"""Rows of 0.8.0 have no mark `queued`. They may have waited if they are this near a gap's end."""
+"""A row without the mark `queued` may have waited if it arrived this near to an outage's end."""
 NEARBY_US = 2 * SKEW_MAX_US
 """The readings within this time of another one decide about its partner."""
 _ROUNDING_US = 2_000
@@ -77,9 +79,16 @@ class FileRows(NamedTuple):
     """The files' readings of a topic."""
 
     readings: Collected
+    received_us: np.ndarray
+    """The collector's time if a line has both times, and otherwise the reading's only one."""
+    has_both_times: np.ndarray
     origins: np.ndarray
     """The number of each one's file."""
     is_live_series: np.ndarray
+
+    def received(self) -> Collected:
+        """Return the readings with the times that are compared with the account."""
+        return self.readings._replace(times_us=self.received_us)
 
 
 class TableRows(NamedTuple):
@@ -87,10 +96,15 @@ class TableRows(NamedTuple):
 
     imported: Collected
     live: Collected
+    """A replay without a time has that of its arrival."""
     arrivals_us: np.ndarray
-    """This and the next have an item for each live reading."""
+    """This and the following have an item for each live reading."""
     is_queued: np.ndarray
-    """Its arrival does not show when it was sent, which also holds for a replay."""
+    is_replayed: np.ndarray
+
+    def arrived(self) -> Collected:
+        """Return the live readings with the times of their arrival."""
+        return self.live._replace(times_us=self.arrivals_us)
 
 
 def verdicts(
@@ -98,7 +112,7 @@ def verdicts(
 ) -> Iterator[np.ndarray]:
     """Yield for each topic the `ImportVerdict` of each of its files' readings."""
     skews_us = {
-        topic: _arrival_skew_us(files.readings, stored, recording[topic].times)
+        topic: _arrival_skew_us(files.received(), stored, recording[topic].times)
         for topic, (files, stored) in topics.items()
     }
     usual_us = int(np.median([each for each in skews_us.values() if each is not None] or [0]))
@@ -124,7 +138,7 @@ def outage_ends(times: LiveTimes) -> list[Interval]:
 def _verdicts(files: FileRows, stored: TableRows, times: LiveTimes, skew: int) -> np.ndarray:
     readings = files.readings
     found = np.full(len(readings.values), ImportVerdict.NEW, np.int8)
-    arrivals_us = readings.times_us + skew
+    arrivals_us = files.received_us + skew
     is_covered = within(arrivals_us, times.covered, -EDGE_US)
     found[is_covered] = ImportVerdict.NEW_SERIES
     found[is_covered & files.is_live_series] = ImportVerdict.RECORDED
@@ -137,7 +151,7 @@ def _verdicts(files: FileRows, stored: TableRows, times: LiveTimes, skew: int) -
         same, copies = _copies(readings.take(own), readings.take(left))
         found[own[copies]] = ImportVerdict.DUPLICATE
         left = np.concatenate([left, np.delete(own, np.concatenate([same, copies]))])
-    is_recorded = _recorded(readings.take(left), stored, times, skew)
+    is_recorded = _recorded(files, left, stored, times, skew)
     found[left[is_recorded]] = ImportVerdict.RECORDED
     left = left[~is_recorded]
     found[left[_copies(readings.take(left), stored.imported)[1]]] = ImportVerdict.DUPLICATE
@@ -181,16 +195,20 @@ def _count_during(own: Collected, other: Collected) -> int:
 def _arrival_skew_us(readings: Collected, stored: TableRows, times: LiveTimes) -> int | None:
     if not len(stored.arrivals_us):
         return None
-    may_be_late = stored.is_queued | within(stored.arrivals_us, outage_ends(times), BACKLOG_US)
-    return skew_us(readings, stored.live._replace(times_us=stored.arrivals_us).take(~may_be_late))
+    may_be_late = stored.is_queued | stored.is_replayed
+    may_be_late |= within(stored.arrivals_us, outage_ends(times), BACKLOG_US)
+    return skew_us(readings, stored.arrived().take(~may_be_late))
 
 
-def _recorded(readings: Collected, stored: TableRows, times: LiveTimes, skew: int) -> np.ndarray:
-    """Return which readings have a live partner.
+def _recorded(
+    files: FileRows, rows: np.ndarray, stored: TableRows, times: LiveTimes, skew: int
+) -> np.ndarray:
+    """Return which of the readings with these indexes have a live partner.
 
-    A file may have the device's times or those of its own receipt, so both of a row's are tried.
+    A line's only time may be the device's or that of its receipt, so both of a row's are tried.
+    If a line and a row both have their own times, these must be equal.
     """
-    is_paired = np.zeros(len(readings.values), bool)
+    is_paired = np.zeros(len(rows), bool)
     is_free = np.ones(len(stored.arrivals_us), bool)
     if not len(is_free):
         return is_paired
@@ -203,20 +221,43 @@ def _recorded(readings: Collected, stored: TableRows, times: LiveTimes, skew: in
         how: Callable[[Collected, Collected], tuple[np.ndarray, np.ndarray]] = pairs,
     ) -> None:
         wanted, offered = np.flatnonzero(wanted & ~is_paired), np.flatnonzero(offered & is_free)
-        own_rows, other_rows = how(own.take(wanted), other.take(offered))
-        is_paired[wanted[own_rows]] = True
-        is_free[offered[other_rows]] = False
+        if len(wanted) and len(offered):
+            own_rows, other_rows = how(own.take(wanted), other.take(offered))
+            is_paired[wanted[own_rows]] = True
+            is_free[offered[other_rows]] = False
 
-    live, everything = stored.live, np.ones(len(is_paired), bool)
+    readings, has_both = files.readings.take(rows), files.has_both_times[rows]
+    live, everything = stored.live, np.ones(len(rows), bool)
     has_own_time = abs(live.times_us - stored.arrivals_us) > _ROUNDING_US
-    by_device = readings.shifted(skew_us(readings, live.take(has_own_time)))
-    pair(by_device, everything, live, has_own_time)
-    readings, arrived = readings.shifted(skew), live._replace(times_us=stored.arrivals_us)
-    pair(readings, everything, arrived, ~stored.is_queued)
+    pair(readings, everything, live, is_free, partial(pairs_with_last, reach_us=0))
+    device_skew = skew_us(readings.take(~has_both), live.take(has_own_time))
+    pair(
+        readings.shifted(skew if device_skew is None else device_skew),
+        ~has_both,
+        live,
+        has_own_time,
+    )
+
+    received, arrived = files.received().take(rows).shifted(skew), stored.arrived()
+    is_on_time = ~(stored.is_queued | stored.is_replayed)
+    kinds = (has_both, ~has_own_time), (~has_both, is_free.copy())
+    for wanted, offered in kinds:
+        pair(received, wanted, arrived, offered & is_on_time)
     for start_us, end_us in reversed(times.outages):
+        during = within(received.times_us, [(start_us, end_us)], EDGE_US)
         after_us = stored.arrivals_us - end_us
-        is_marked = stored.is_queued & (start_us <= stored.arrivals_us) & (after_us <= NEARBY_US)
-        if (is_late := ~has_own_time & (is_marked | (abs(after_us) <= BACKLOG_US))).any():
-            during = within(readings.times_us, [(start_us, end_us)], EDGE_US)
-            pair(readings, during, arrived, is_late, pairs_in_order)
+        may_follow = (start_us <= stored.arrivals_us) & (after_us <= NEARBY_US)
+        is_replay = may_follow & stored.is_replayed
+        # A row with its own time has no mark, wherever in the backlog it arrived.
+        is_late = may_follow & (stored.is_queued | has_own_time & (after_us <= 0))
+        is_late |= ~stored.is_replayed & (abs(after_us) <= BACKLOG_US)
+        for wanted, offered in kinds:
+            pair(
+                received.shifted(-EDGE_US),
+                wanted & during,
+                arrived,
+                offered & is_replay,
+                pairs_with_last,
+            )
+            pair(received, wanted & during, arrived, offered & is_late, pairs_in_order)
     return is_paired

@@ -89,6 +89,16 @@ def pairs_in_order(own: Collected, other: Collected) -> tuple[np.ndarray, np.nda
     return own_rows, other_rows
 
 
+def pairs_with_last(
+    own: Collected, other: Collected, reach_us: float = np.inf
+) -> tuple[np.ndarray, np.ndarray]:
+    """Like `pairs`, but the other side's reading takes the last equal one up to its time."""
+    times_us, values, is_other, rows = _merged(own, other)
+    fits = (np.diff(values) == 0) & (np.diff(times_us) <= reach_us)
+    at = np.flatnonzero(fits & ~is_other[:-1] & is_other[1:])
+    return rows[at], rows[at + 1] - len(own.values)
+
+
 def _merged(own: Collected, other: Collected) -> tuple[np.ndarray, ...]:
     """Sort both sides by value and time. Also return each row's side, and its former index."""
     times_us, _, values = map(np.concatenate, zip(own, other, strict=True))

@@ -20,16 +20,17 @@ from orderwire.pipeline.ingestion.history.findings import LineError
 from orderwire.pipeline.ingestion.history.options import ImportOptions
 from orderwire.pipeline.ingestion.history.qualities import Qualities
 from orderwire.pipeline.ingestion.history.templates import CACHE_SIZE, PLACEHOLDER, Lookup, TagNames
-from orderwire.pipeline.ingestion.history.times import NO_TIME, TimeReader
+from orderwire.pipeline.ingestion.history.times import NO_TIME, RepeatedTime, TimeReader
 
-Row = tuple[int, str, str, float | None, str | None, bytes | None, str | None]
-"""Time, topic, tag, number, text, bytes and quality."""
+Row = tuple[int, str, str, float | None, str | None, bytes | None, str | None, int | None]
+"""Time, topic, tag, number, text, bytes, quality, and the arrival in ms if it has both times."""
 Series = tuple[int, str, str, tuple[tuple[str, str], ...]]
 """Time, topic, and InfluxDB's measurement and tags."""
 Field = tuple[str, float | None, str | None]
 """Name, number and text."""
 _RETAINED = "it is a retained value of unknown age; mosquitto_sub -R leaves those out"
 _FILE = "file"
+_US_PER_MS = 1_000
 
 
 class UntimedError(LineError):
@@ -134,7 +135,7 @@ class EntryReader(ABC):
         for name, row in readings:
             own = stated.get(qualities.field_of(name), stated.get(qualities.field_of(row[2])))
             word = None if own is None and is_stated else qualities.word_of(own or "")
-            completed.append((*row[:6], row[6] or word))
+            completed.append((*row[:6], row[6] or word, row[7]))
         return completed
 
     def point_rows(self, point: Series, fields: list[Field], value_of: Lookup) -> list[Row]:
@@ -146,7 +147,7 @@ class EntryReader(ABC):
         rows: list[Row] = []
         for name, number, text in fields:
             tag = checked_name(self._series_tag(measurement, tags, name))
-            rows.append((time_us, topic, tag, number, text, None, None))
+            rows.append((time_us, topic, tag, number, text, None, None, None))
         return self.completed(rows, [name for name, _, _ in fields], value_of)
 
     def payload_rows(
@@ -155,13 +156,14 @@ class EntryReader(ABC):
         """Return a payload's readings, by default at the time of its receipt."""
         rows: list[Row] = []
         untimed = []
+        is_unknown = isinstance(received_us, RepeatedTime)
+        received_ms = None if received_us is None or is_unknown else received_us // _US_PER_MS
         for each in message.readings:
             if (time_us := each.time_us or received_us) is None:
                 untimed.append(each.tag)
             else:
-                rows.append(
-                    (time_us, topic, each.tag, each.number, each.text, each.binary, each.quality)
-                )
+                value = each.number, each.text, each.binary, each.quality
+                rows.append((time_us, topic, each.tag, *value, each.time_us and received_ms))
         if not rows and message.is_replayed:
             raise LineError(_RETAINED)
         if not rows:

@@ -65,7 +65,7 @@ class LiveRecording:
         for topic in set().union(*(each.topics for each in period.waiting)):
             times = self._of_topic(topic)
             if id(times) not in near:
-                near[id(times)] = times.near(period.first_us, period.last_us)
+                near[id(times)] = times.near(*period.span())
             recording[topic] = LiveTopic(self._starts.get(topic, {}), near[id(times)])
         return period._replace(recording=recording)
 

@@ -84,4 +84,4 @@ def _marked(readings: Iterable[Unsettled]) -> Iterator[Row]:
     for _, second_us, row in readings:
         counts[row[:3]] += 1
         time_us = row[0] if counts[row[:3]] % 2 else second_us
-        yield (time_us, *row[1:6], row[6] or AMBIGUOUS_TIME)
+        yield (time_us, *row[1:6], row[6] or AMBIGUOUS_TIME, row[7])

@@ -69,19 +69,21 @@ class RowReader(EntryReader):
         names = [name for name, _ in others]
         if columns.tag is not None:
             others = [(member(tag, name), cell) for name, cell in others]
-        rows: list[Row] = [(time_us, topic, name, *value_of(it), None, None) for name, it in others]
+        rows: list[Row] = [
+            (time_us, topic, name, *value_of(it), None, None, None) for name, it in others
+        ]
         quality = None if columns.quality is None else cells[columns.quality]
         if columns.stored:
             stored = self._stored({name: cells[at] for name, at in columns.stored.items()})
             word = quality_of(quality, ())
-            is_judged = word and self.options.good_quality
-            rows.append((time_us, topic, tag, *stored, self._word(quality) if is_judged else word))
+            if word and self.options.good_quality:
+                word = self._word(quality)
+            rows.append((time_us, topic, tag, *stored, word, None))
         elif columns.value is not None:
             if columns.quality is None:
                 self.qualities.check_unused((WHOLE, *names))
-            rows.append(
-                (time_us, topic, tag, *value_of(cells[columns.value]), None, self._word(quality))
-            )
+            value = value_of(cells[columns.value])
+            rows.append((time_us, topic, tag, *value, None, self._word(quality), None))
         else:
             return self.completed(rows, names, named)
         return [self.renamed(row, row[2], named) for row in rows] if self.options.tag else rows
