@@ -8,7 +8,7 @@ import re
 import struct
 from bisect import bisect_left
 from collections.abc import Iterator
-from datetime import UTC, datetime, time, timedelta, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from functools import cache, lru_cache
 from importlib import resources
 from io import BytesIO
@@ -67,7 +67,7 @@ def zone_names() -> frozenset[str]:
 def zone_named(name: str) -> tzinfo:
     """Return a zone of the IANA database, or a fixed offset such as `+01:00`. Raises ValueError."""
     if re.fullmatch(f"Z|{OFFSET}", name):
-        return time.fromisoformat(f"00:00{name}").tzinfo or UTC
+        return datetime.fromisoformat(f"1970-01-01T00:00{name}").tzinfo or UTC
     if name not in zone_names():
         raise ValueError(name)
     return _PackagedZone.from_file(BytesIO(_file(f"zoneinfo/{name}")), name)

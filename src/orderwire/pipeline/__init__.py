@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from orderwire.pipeline.queries.order.queries import causal_future, causal_past, replay_order
     from orderwire.pipeline.spark.session import SessionSettings, spark_session
     from orderwire.pipeline.storage.lake import Lake
+    from orderwire.pipeline.views.frames import read_view
     from orderwire.records.status.gaps import Gap
 
 __all__ = [
@@ -89,6 +90,7 @@ __all__ = [
     "ingest_fleet",
     "ingest_table",
     "optimize",
+    "read_view",
     "repair",
     "replay_order",
     "spark_session",
@@ -116,6 +118,7 @@ _MODULES = (
     "queries.causality.query",
     "queries.completeness.query",
     "erasure.erase",
+    "views.frames",
 )
 """Where the names are defined. Those that need no Spark come first."""
 

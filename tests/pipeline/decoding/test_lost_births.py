@@ -59,7 +59,7 @@ class Node:
         own = {"label": topic.encode(), "time_ms": now_ms, "pairs": tuple(headers.items())}
         stored[-1] = structs.replace(stored[-1], **own)
 
-    def wait(self, seconds):
+    def idle(self, seconds):
         self.clock = count(next(self.clock) + seconds * 1_000, 10)
 
     def names(self):
@@ -104,13 +104,13 @@ def test_data_after_a_lost_birth_is_dead_until_the_next_one(node, before, is_bri
     for _ in range(before):
         node.send("NDATA")
     assert node.names() == ["heat"] * before
-    node.wait(60)
+    node.idle(60)
     node.make("NBIRTH", "flow")
     if is_bridge_killed:
         node.restart_bridge()
     node.send("NDATA")
     assert node.names()[before:] == [DEAD]
-    node.wait(60)
+    node.idle(60)
     node.send("NDATA")
     assert node.names()[before:] == [DEAD, DEAD]
     node.send("NBIRTH", "flow")
@@ -126,7 +126,7 @@ def test_the_gap_may_show_in_the_topic_of_another_device(node):
     node.make("NBIRTH", "other")
     node.make("DBIRTH", "other", "pump")
     node.send("DBIRTH", "valve", "fan")
-    node.wait(60)
+    node.idle(60)
     for device in "pump", "fan":
         node.send("DDATA", device=device)
     node.send("NDATA")
@@ -141,7 +141,7 @@ def test_a_birth_with_the_same_aliases_revives_the_dead_letters(node):
     node.make("NDATA")
     node.send("NDATA")
     assert node.names()[-2:] == ["heat", DEAD]
-    node.wait(60)
+    node.idle(60)
     node.send("NBIRTH", "heat")
     assert node.names() == ["heat"] * 255
 
@@ -153,7 +153,7 @@ def test_lost_data_spoils_no_names_unless_the_next_birth_has_others(node):
     node.make("DDATA", device="pump")
     node.send("DDATA", device="pump")
     assert node.names() == ["heat", "heat"]
-    node.wait(60)
+    node.idle(60)
     node.send("DBIRTH", "flow", "pump")
     assert node.names() == ["heat", DEAD]
 
@@ -173,7 +173,7 @@ def test_late_messages_are_no_gap_and_are_not_saved_for_long(node):
         late = node.make("NDATA")
         node.send("DDATA", device="pump")
         node.deliver(*late)
-        node.wait(3)
+        node.idle(3)
     assert node.names() == node.names() == ["heat", "load"] * 300
     saved = [json.loads(each.read_bytes()) for each in node.folder.rglob("*.json")]
     histories = [each for file in saved for each in (file, *file.get("topics", {}).values())]

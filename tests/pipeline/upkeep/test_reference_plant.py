@@ -211,7 +211,7 @@ def test_the_table_equals_the_devices_logs_after_each_disruption(tmp_path, mosqu
             day.publish(*day.next_round())
             assert all(it.end <= recovered for it in day.check_rows() if it.state != "late")
         day.check_panels()
-        assert day.ask("SELECT count(DISTINCT topic) >= 2000 FROM plant") == [(1,)]
+        assert day.ask("SELECT count(DISTINCT _key) >= 2000 FROM plant") == [(1,)]
         assert any(each.was_ready for each in day.dashboard.refreshes)
 
 

@@ -28,7 +28,7 @@ from released import unpack
 from snippets import section, snippets
 from web_harness.lakes import CLOCKS, tag_rows
 
-from orderwire.pipeline import Gap, GapReport, Lake
+from orderwire.pipeline import Coverage, Gap, GapReport, Lake, read_view
 from orderwire.pipeline.queries.statements import run_statement
 from orderwire.pipeline.views import accounts, frames, sequences
 
@@ -139,7 +139,9 @@ def test_the_views_agree_with_a_model_on_spark(generate, spark, tmp_path, monkey
     check_views(generate(1), ask)
     assert ask("SHOW TABLES") == [("plant",), *((f"plant_{kind}",) for kind in KINDS)]
     for kind in "held", "increases":
-        one = Lake(tmp_path).read(spark, f"plant_{kind}").where("topic = 'plc' AND tag = 'parts'")
+        one = read_view(spark, Lake(tmp_path), f"plant_{kind}").where(
+            "topic = 'plc' AND tag = 'parts'"
+        )
         plan = one._jdf.queryExecution().executedPlan().toString()
         assert "topic#" in plan.rpartition("DataFilters")[2]
 
@@ -261,6 +263,22 @@ def test_a_reading_with_its_own_time_holds_after_the_gap_that_delayed_it(tmp_pat
     held = "SELECT topic, min(_time), max(end_time) FROM plant_held {} GROUP BY 1 ORDER BY 1"
     assert ask(held.format("")) == expected
     assert ask(held.format(f"WHERE _time >= FROM_UNIXTIME({ns(7) // 10**9})")) == expected[3:]
+
+
+def test_imported_history_does_not_hold_until_the_recording_begins(tmp_path, ask, account):
+    def ns(days):
+        return int((AUTUMN + days * 24 * HOUR).timestamp()) * 10**9
+
+    rows = [(AUTUMN + days * 24 * HOUR, "old", "n", days, None, None) for days in (0, 2)]
+    store(tmp_path, [*rows, (AUTUMN + 144 * HOUR, "old", "n", 6, None, timedelta())])
+    counts = dict.fromkeys(("announced", "rows", "dead_letters", "lost", "pending"), 0)
+    live = Coverage(source="b", topic="**", start_ns=ns(5), end_ns=ns(7), has_status=True, **counts)
+    account(GapReport(coverage=(live,), as_of_ns=ns(7)))
+    held = "SELECT number, sum(seconds) / 3600 FROM plant_held {} GROUP BY 1 ORDER BY 1"
+    assert ask(held.format("")) == [(0, 48), (6, 24)]
+    for days, numbers in (0, [0]), (3, []):
+        within = f"FROM_UNIXTIME({ns(days) // 10**9}) AND FROM_UNIXTIME({ns(days + 1) // 10**9})"
+        assert [it for it, _ in ask(held.format(f"WHERE _time BETWEEN {within}"))] == numbers
 
 
 def test_a_possible_repeat_neither_replaces_nor_ends_its_original(tmp_path, ask):

@@ -47,7 +47,7 @@ class Link:
             self.ping = None
             self.on_ping_response(sent, self.messages - sent.acknowledged)
 
-    def wait(self, seconds):
+    def idle(self, seconds):
         self.now_s += seconds
         self.lag.tick()
 
@@ -80,7 +80,7 @@ def test_a_steady_flow_is_late_only_on_a_congested_link(
     link, responds, acknowledges, size, is_late
 ):
     for _ in range(14):
-        link.wait(0.5)
+        link.idle(0.5)
         if responds:
             link.respond()
         found = link.receive(size=size)
@@ -93,7 +93,7 @@ def test_a_window_that_stays_full_is_late_until_it_has_space(link):
     late = []
     for count in *[20] * 12, 3, 1:
         late.append(link.receive(count))
-        link.wait(0.5)
+        link.idle(0.5)
         link.respond()
         link.respond()
         link.acknowledge()
@@ -128,7 +128,7 @@ def test_the_wait_after_a_stop_is_known_only_from_the_previous_run(link, saved_m
     assert link.lag.earliest_ms == (wait_s and saved_ms)
     link.acknowledge()
     link.ping = None
-    link.wait(0.5)
+    link.idle(0.5)
     link.respond()
     assert link.lag.earliest_ms == 1_000_500
 

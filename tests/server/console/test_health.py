@@ -23,7 +23,7 @@ from orderwire.server.console.fleet.lakes import Lakes, source_rows
 from orderwire.server.console.fleet.roster import SourceRoster
 from orderwire.server.console.fleet.watch import FleetWatch
 from orderwire.server.console.health import health
-from orderwire.server.console.polling import PollResult, Reading, UnavailableError
+from orderwire.server.console.polling import PollReading, PollResult, UnavailableError
 
 until = Poller(interval_s=0.05).until
 CLUSTER = PollResult({"warnings": [], "offline": 0, "under_replicated": 0}, {"brokers": []})
@@ -48,7 +48,7 @@ def lake(*gaps, age_s=0, **state):
 
 def verdict(fleet, lakes, age_s=0):
     cluster = fleet if isinstance(fleet, Exception) else CLUSTER
-    found = health(Reading(cluster, age_s), Reading(fleet, age_s), lakes, has_acls=False)
+    found = health(PollReading(cluster, age_s), PollReading(fleet, age_s), lakes, has_acls=False)
     return found["state"], " ".join(each.text for each in found["findings"])
 
 

@@ -26,6 +26,8 @@ from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.user_settings import user_settings
 from orderwire.pipeline.spark.zones import align_zones
 from orderwire.pipeline.storage.lake import Lake
+from orderwire.pipeline.views.catalog import TagView
+from orderwire.pipeline.views.frames import view_frame
 
 _PARTITIONS = "spark.sql.shuffle.partitions"
 _DESCRIBE = re.compile(
@@ -46,6 +48,8 @@ class _Source(NamedTuple):
 
     table: str
     version: int | None = None
+    tag_view: TagView | None = None
+    """Set if `table` is the name of one."""
 
 
 def disable_error_logs(spark: SparkSession) -> None:
@@ -144,23 +148,27 @@ class LakeSession:
                 )
             views[reference] = view
         for view, source in sources.items():
-            rows = self._lake.read(self._session, source.table, version=source.version)
+            if source.tag_view:
+                rows = view_frame(self._session, self._lake, source.tag_view, source.version)
+            else:
+                rows = self._lake.read(self._session, source.table, version=source.version)
             rows.createOrReplaceTempView(f"`{view}`")
         return views
 
     def _source(self, reference: TableReference) -> _Source | None:
         if (found := find_source(self._lake, reference.name)) is None:
             return None
-        name, table = (found, found) if isinstance(found, str) else (found.name, found.table)
+        source = _Source(found) if isinstance(found, str) else _Source(found.name, None, found)
+        table = found if isinstance(found, str) else found.table
         if reference.version is None:
-            return _Source(name)
+            return source
         newest = self._lake.existing(table).version()
         if not _VERSION.fullmatch(reference.version) or int(reference.version) > newest:
             wanted = f"version {reference.version}" if reference.version else "versions by time"
             raise OptionError(
                 f"table {table} has no {wanted}; give VERSION AS OF with a number up to {newest}"
             )
-        return _Source(name, int(reference.version))
+        return source._replace(version=int(reference.version))
 
 
 def _is_plain(reference: TableReference) -> bool:

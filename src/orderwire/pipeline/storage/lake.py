@@ -240,14 +240,9 @@ class Lake(TableCatalog):
         A query reads only its columns, in the files whose partition and statistics can match.
         In a session with Delta's catalog, Delta reads the table. Any other session raises
         LakeError for a table with column mapping, or with rows in deletion vectors.
-
-        The name may also be that of a tag table's view, such as `plant_held`.
         """
         from orderwire.pipeline.storage import scans
-        from orderwire.pipeline.views import frames
 
-        if files is None and (view := frames.view_named(self, name)):
-            return frames.view_frame(spark, self, view, version)
         table = self.snapshot(name, version)
         schema = self._columns(name, table)
         if name in TABLES and files is not None:

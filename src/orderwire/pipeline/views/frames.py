@@ -10,6 +10,7 @@ from pyspark.sql import functions as F
 
 from orderwire.pipeline.account.report import GapReport
 from orderwire.pipeline.decoding.formats.tags.columns import STORED
+from orderwire.pipeline.errors import OptionError
 from orderwire.pipeline.spark import compat
 from orderwire.pipeline.spark.shipping import prepare_executors
 from orderwire.pipeline.storage.lake import Lake
@@ -25,12 +26,22 @@ CHUNK_CHANGES = 20_000
 _SERIES = ("topic", "tag")
 
 
-def view_named(lake: Lake, name: str) -> TagView | None:
-    """Return the view with exactly this name, unless a table has the name."""
+def read_view(spark: SparkSession, lake: Lake, name: str) -> DataFrame:
+    """Return a view of a tag table. Except for the gaps, this needs PySpark 4.1.
+
+    Args:
+        spark: The session.
+        lake: The table's lake.
+        name: The view's name in SQL, such as `plant_held`.
+
+    Raises:
+        OptionError: The lake has no such view.
+    """
     table, _, kind = name.rpartition("_")
-    if kind not in VIEWS or (lake.root / name / "_delta_log").is_dir():
-        return None
-    return TagView(table, kind) if has_views(lake, table) else None
+    if kind not in VIEWS or not has_views(lake, table):
+        ends = ", ".join(f"_{each}" for each in VIEWS)
+        raise OptionError(f"no view {name!r}; give a tag table's name followed by one of {ends}")
+    return view_frame(spark, lake, TagView(table, kind))
 
 
 def view_frame(

@@ -7,9 +7,12 @@ one holds from its end.
 A reading that the server has kept for the bridge holds again after the last gap before its arrival,
 as it would without a time of its own. That is a retained value, or a reading that has both its time
 and its arrival in one *outage*: adjoining gaps, including the `late` one in which the queue drains.
+
+Nobody has recorded the time between an imported history and the account, so the last imported
+reading before the account holds for no time.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from typing import NamedTuple
 
@@ -21,7 +24,6 @@ from orderwire.pipeline.account.filters import select
 from orderwire.pipeline.account.report import GapReport
 from orderwire.pipeline.views.calendar import Integers
 from orderwire.pipeline.views.series import related_topics
-from orderwire.records.status.gaps import Gap
 
 NEVER_US = 2**62
 GAP_END_TOLERANCE_US = 2_000_000
@@ -49,13 +51,16 @@ class HeldPieces(NamedTuple):
     ends: Integers
 
 
-class Holding:
-    """The rule for the series that some gaps concern. Nothing is known from `known_us` on."""
+class HoldingRule:
+    """The rule for the series that a report concerns. Nothing is known from `known_us` on."""
 
-    def __init__(self, gaps: Iterable[Gap], known_us: int) -> None:
+    def __init__(self, report: GapReport, known_us: int) -> None:
+        starts_ns = [each.start_ns for each in report.coverage if each.start_ns is not None]
+        self.since_us = min(starts_ns) // 1_000 if starts_ns else -NEVER_US
+        """When the account begins. The rows before it need their successors up to this time."""
         hiding = [(known_us, NEVER_US)]
         late = []
-        for gap in gaps:
+        for gap in report.gaps:
             start = -NEVER_US if gap.start_ns is None else gap.start_ns // 1_000
             end = NEVER_US if gap.end_ns is None else gap.end_ns // 1_000
             if gap.state == "late":
@@ -94,7 +99,9 @@ class Holding:
         """Return each row's interval, and a second one if it holds again. They may be empty."""
         times, next_times, arrivals, is_retained = series
         next_gaps = self._gap_starts[np.searchsorted(self._passed, times, "right")]
-        own = HeldPieces(np.arange(len(times)), times, np.minimum(next_times, next_gaps))
+        ends_history = (arrivals == 0) & (times < self.since_us) & (next_times >= self.since_us)
+        ends = np.where(ends_history, times, np.minimum(next_times, next_gaps))
+        own = HeldPieces(np.arange(len(times)), times, ends)
         if not len(rows := np.flatnonzero(next_gaps <= np.minimum(arrivals, next_times))):
             return own
         outages = np.searchsorted(self._outage_ends, times[rows])
@@ -116,7 +123,6 @@ def account_topics(topics: Sequence[str]) -> list[str]:
     return [topic_name(each) for topic in topics for each in chain(*related_topics(topic))]
 
 
-def holding_of(report: GapReport, topic: str, known_us: int) -> Holding:
+def holding_of(report: GapReport, topic: str, known_us: int) -> HoldingRule:
     """Return the rule for the tags of a topic."""
-    gaps = select(report, topics=account_topics([topic])).gaps if report.gaps else ()
-    return Holding(gaps, known_us)
+    return HoldingRule(select(report, topics=account_topics([topic])), known_us)

@@ -10,7 +10,7 @@ import pyarrow.compute as pc
 from orderwire.pipeline.storage.reader.scans import PLACE
 from orderwire.pipeline.storage.reader.spelling import quoted
 from orderwire.pipeline.views.calendar import DAY_US, LATEST_US
-from orderwire.pipeline.views.rows import ARRIVAL, TagNames, TagRows
+from orderwire.pipeline.views.rows import ARRIVAL, SeriesNames, TagRows
 from orderwire.pipeline.views.series import is_discounted
 
 RECENT_US = DAY_US // 8
@@ -21,7 +21,7 @@ _NAMED_MAX = 1_000
 _STORED = ("number", "text", "bytes", ARRIVAL, PLACE)
 
 
-def last_of_names(rows: TagRows, names: TagNames, selected: Mapping[str, str]) -> pa.Table:
+def last_of_names(rows: TagRows, names: SeriesNames, selected: Mapping[str, str]) -> pa.Table:
     """Like `last_values`, for all tags with these names."""
     if names.topics is not None and names.tags is not None:
         files = set(rows.matching(names, [each.file for each in rows.timed]))
@@ -66,9 +66,9 @@ def last_values(rows: TagRows, series: pa.Table, selected: Mapping[str, str]) ->
     return pa.concat_tables([found.filter(is_certain), better])
 
 
-def _names(series: pa.Table) -> TagNames:
+def _names(series: pa.Table) -> SeriesNames:
     distinct = (pc.unique(series[column]) for column in ("topic", "tag"))
-    return TagNames(*(it.to_pylist() if len(it) <= _NAMED_MAX else None for it in distinct))
+    return SeriesNames(*(it.to_pylist() if len(it) <= _NAMED_MAX else None for it in distinct))
 
 
 def _best(rows: TagRows, candidates: str, selected: Mapping[str, str]) -> pa.Table:

@@ -35,14 +35,14 @@ RESULT_BYTES_MAX = 16 << 10
 _RANGES_MAX = 64
 
 
-class TagNames(NamedTuple):
+class SeriesNames(NamedTuple):
     """Any of these topics with any of these tags. None means all. Trailing spaces are ignored."""
 
     topics: Collection[str] | None = None
     tags: Collection[str] | None = None
 
     @classmethod
-    def covering(cls, series: Collection[tuple[str, str]]) -> "TagNames":
+    def covering(cls, series: Collection[tuple[str, str]]) -> "SeriesNames":
         """Return the names in these pairs of a topic and a tag."""
         return cls({topic for topic, _ in series}, {tag for _, tag in series})
 
@@ -104,7 +104,9 @@ class TagRows:
         self.end = min(LATEST_US, max((each.last + 1 for each in spans), default=0))
         """No row lies outside of these times."""
 
-    def between(self, names: TagNames, start: int, end: int, columns: Collection[str] = ()) -> str:
+    def between(
+        self, names: SeriesNames, start: int, end: int, columns: Collection[str] = ()
+    ) -> str:
         """Return a subquery of the rows in a time range."""
         timed, untimed = (
             [each.file for each in spans if each.first < end and start <= each.last]
@@ -115,7 +117,7 @@ class TagRows:
 
     def within(
         self,
-        names: TagNames,
+        names: SeriesNames,
         timed: Sequence[TableFile],
         untimed: Sequence[TableFile],
         columns: Collection[str] = (),
@@ -153,7 +155,7 @@ class TagRows:
             selects.append(select(untimed, arrival, "IS NULL", ARRIVAL))
         return f"({' UNION ALL '.join(selects)})"
 
-    def matching(self, names: TagNames, files: Sequence[TableFile]) -> list[TableFile]:
+    def matching(self, names: SeriesNames, files: Sequence[TableFile]) -> list[TableFile]:
         """Return those of the files that may have these names."""
         stored = names.stored().items()
         return self.version.matching([FileComparison(it, "=", of) for it, of in stored], files)
@@ -164,7 +166,9 @@ class TagRows:
             return quoted(column)
         return f"CAST(NULL AS {type_name(STORED.field(column).type)}) AS {column}"
 
-    def series(self, names: TagNames, start: int = EARLIEST_US, end: int = LATEST_US) -> pa.Table:
+    def series(
+        self, names: SeriesNames, start: int = EARLIEST_US, end: int = LATEST_US
+    ) -> pa.Table:
         """Return the `topic` and `tag` of at least the series with rows in a time range.
 
         `micros` is the last `_time` of each, or null.

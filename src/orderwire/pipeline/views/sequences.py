@@ -16,8 +16,8 @@ from orderwire.pipeline.errors import LakeError
 from orderwire.pipeline.storage.reader.versions import TIME
 from orderwire.pipeline.views import counters
 from orderwire.pipeline.views.calendar import DAY_US, FIELDS, Integers, PlantCalendar
-from orderwire.pipeline.views.holding import NEVER_US, HeldRows, Holding
-from orderwire.pipeline.views.rows import ARRIVAL, TagNames, TagRows, listed
+from orderwire.pipeline.views.holding import NEVER_US, HeldRows, HoldingRule
+from orderwire.pipeline.views.rows import ARRIVAL, SeriesNames, TagRows, listed
 from orderwire.pipeline.views.series import delivery, is_superseded, is_usable, related_topics
 
 SERIES_MAX = 256
@@ -59,7 +59,7 @@ def held(
     part: SeriesPart,
     columns: Collection[str],
     calendar: PlantCalendar,
-    holding_of: Callable[[str], Holding],
+    holding_of: Callable[[str], HoldingRule],
 ) -> pa.Table:
     """Return these columns of the intervals that start in a part."""
     edges = calendar.edges(part.start, part.end - 1)
@@ -72,7 +72,8 @@ def held(
         has_earlier = reader.count(reader.times < part.end) > 0
         return np.flatnonzero(has_earlier & (reader.count(reader.times >= part.end) == 0))
 
-    reader.read(lacks_earlier, lacks_later, until=int(edges[-1]))
+    since = max(holding_of(topic).since_us for topic, _ in part.series)
+    reader.read(lacks_earlier, lacks_later, until=max(int(edges[-1]), since))
     found = [np.zeros((3, 0), np.int64)]
     arrivals, is_retained = (reader.table[name].to_numpy() for name in _DELIVERY)
     for index, own in reader.slices():
@@ -243,7 +244,7 @@ class _Reader:
             ["CAST(series AS BIGINT) AS series", "micros", "position", *self._columns]
         )
         stored = self._columns if self._is_counter else [*self._columns, ARRIVAL]
-        rows = self._rows.between(TagNames.covering(series.values()), start, end, stored)
+        rows = self._rows.between(SeriesNames.covering(series.values()), start, end, stored)
         if len(series) == 1:
             rows = f"(SELECT {wanted[0]} AS series, * FROM {rows})"
         else:
@@ -261,7 +262,7 @@ class _Reader:
         deaths = [(at, it) for at, (topic, _) in series.items() for it in related_topics(topic)[1]]
         if not deaths:
             return query
-        rows = self._rows.between(TagNames({it for _, it in deaths}), start, end, stored)
+        rows = self._rows.between(SeriesNames({it for _, it in deaths}), start, end, stored)
         return (
             f"{query} UNION ALL SELECT {columns}, false FROM {rows} "
             f"JOIN {listed(deaths)} AS s (series, death) ON topic = death WHERE {is_current}"

@@ -20,7 +20,7 @@ from orderwire.pipeline.views.calendar import DAY_US, EARLIEST_US, FIELDS, LATES
 from orderwire.pipeline.views.catalog import TagView
 from orderwire.pipeline.views.holding import holding_of
 from orderwire.pipeline.views.last import last_of_names
-from orderwire.pipeline.views.rows import TagNames, TagRows
+from orderwire.pipeline.views.rows import SeriesNames, TagRows
 from orderwire.pipeline.views.sequences import SERIES_MAX, PartTooLargeError, SeriesPart
 from orderwire.pipeline.views.series import is_usable, related_topics
 
@@ -72,7 +72,7 @@ class _Source:
                     self._end = min(self._end, max(last for _, last in ranges) + 1)
         if "topic" in names:  # no view has the topic of a birth
             names["topic"] = {it for it in names["topic"] if it == related_topics(it)[0][-1]}
-        self._names = TagNames(names.get("topic"), names.get("tag"))
+        self._names = SeriesNames(names.get("topic"), names.get("tag"))
 
     def _range(self, column: str, value: object) -> tuple[int, int]:
         """Return the first and the last `_time` of a row that has this value."""

@@ -45,7 +45,7 @@ from orderwire.server.console.polling import (
     Row,
     UnavailableError,
 )
-from orderwire.server.console.requests import Page, json_response, parse
+from orderwire.server.console.requests import PageQuery, json_response, parse
 from orderwire.server.console.rows import Headers, SchemaOf
 from orderwire.server.console.series import Charted, read_series
 from orderwire.server.console.tables.routes import TableRoutes
@@ -84,7 +84,7 @@ class ConsoleSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     passed to the brokers, whose ACLs the tables would bypass."""
 
 
-class _TableQuery(Page, kw_only=True):
+class _TableQuery(PageQuery, kw_only=True):
     q: str = ""
     sort: str = ""
     """A column, descending if it starts with a minus."""

@@ -13,7 +13,7 @@ from starlette.responses import Response
 from orderwire.base.caches import trim
 from orderwire.server.console.logins import Logins
 from orderwire.server.console.polling import Row
-from orderwire.server.console.requests import Index, Page, json_response, parse
+from orderwire.server.console.requests import Index, PageQuery, json_response, parse
 
 if TYPE_CHECKING:
     from orderwire.pipeline.analysis.named_source import Named
@@ -25,7 +25,7 @@ AUDITS_MAX = 4
 T = TypeVar("T")
 
 
-class _AuditQuery(Page, kw_only=True):
+class _AuditQuery(PageQuery, kw_only=True):
     source: str
     """One of `ConsoleSettings.audits`, or else a topic."""
     run: str = ""

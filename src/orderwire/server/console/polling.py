@@ -37,7 +37,7 @@ class PollResult(msgspec.Struct, frozen=True):
     tables: Mapping[str, list[Row]]
 
 
-class Reading(NamedTuple):
+class PollReading(NamedTuple):
     """The outcome of a source's last poll, and its age."""
 
     result: PollResult | UnavailableError
@@ -80,11 +80,11 @@ class Poller:
             raise result.with_traceback(None)
         return result
 
-    async def reading(self) -> Reading:
+    async def reading(self) -> PollReading:
         """Like `latest`, but return an error too."""
         self._poll_for(IDLE_S)
         await self._polled.wait()
-        return Reading(self._latest, self.age_s)
+        return PollReading(self._latest, self.age_s)
 
     @property
     def age_s(self) -> float:

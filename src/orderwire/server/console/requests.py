@@ -12,7 +12,7 @@ T = TypeVar("T")
 Index = Annotated[int, msgspec.Meta(ge=0, lt=2**31)]
 
 
-class Page(msgspec.Struct, kw_only=True):
+class PageQuery(msgspec.Struct, kw_only=True):
     """A part of a list."""
 
     page: Index = 0

@@ -10,7 +10,7 @@ const REFRESH_MS = 5000;
 const QUALITIES = new Map([
   ["replayed", ["", "The MQTT server had retained this value, or the device had stored it."]],
   ["queued", ["warn", "This reading waited in the MQTT server's queue, so it is older than its time."]],
-  ["ambiguous_time", ["warn", "Its local time came twice when the clocks were set back."]],
+  ["ambiguous_time", ["warn", "The local time that the device stated is in doubt."]],
   ["maybe_repeated", ["warn", "Its message may repeat an earlier one."]],
 ]);
 

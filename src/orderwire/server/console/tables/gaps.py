@@ -17,7 +17,7 @@ from orderwire.pipeline.account.startups import with_summed_startups
 from orderwire.pipeline.account.unchecked import fleet_tables
 from orderwire.pipeline.errors import PipelineError
 from orderwire.pipeline.views.accounts import account_of, known_until
-from orderwire.pipeline.views.holding import Holding, account_topics
+from orderwire.pipeline.views.holding import HoldingRule, account_topics
 from orderwire.recorder.incidents.coverage import beyond_account
 from orderwire.records.status.gaps import Gap
 from orderwire.server.console.polling import Row
@@ -82,14 +82,14 @@ def _with_open_end(gap: Gap, report: GapReport) -> Gap:
     return replace(gap, end_ns=None) if is_ongoing else gap
 
 
-def holdings(table: Scanner, views: Sequence[View]) -> list[Holding]:
+def holdings(table: Scanner, views: Sequence[View]) -> list[HoldingRule]:
     """Return for each view the rule by which its values hold."""
     try:
         report = _report(table)
     except PipelineError:  # `read_gaps` gives the reason
-        return [Holding((), known_us=0) for _ in views]
+        return [HoldingRule(GapReport(), known_us=0) for _ in views]
     known_us = known_until(report, table.reading.version(table.name))
-    return [Holding(_concerning(report, table, view).gaps, known_us) for view in views]
+    return [HoldingRule(_concerning(report, table, view), known_us) for view in views]
 
 
 def _concerning(report: GapReport, table: Scanner, view: View) -> GapReport:

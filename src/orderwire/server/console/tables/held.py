@@ -7,7 +7,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from orderwire.pipeline.views.holding import HeldRows, Holding
+from orderwire.pipeline.views.holding import HeldRows, HoldingRule
 from orderwire.server.console.polling import Row
 
 STATES_MAX = 32
@@ -26,7 +26,7 @@ _Readings: TypeAlias = list[np.ndarray]
 class HeldSeries:
     """Takes readings in the order of their times, and keeps only the last one."""
 
-    def __init__(self, start: int, end: int, interval: int, holding: Holding) -> None:
+    def __init__(self, start: int, end: int, interval: int, holding: HoldingRule) -> None:
         self._start = start
         self._end = end
         self._interval = interval

@@ -13,7 +13,7 @@ from orderwire.pipeline.storage.reader.database import LakeCursor
 from orderwire.pipeline.storage.reader.scans import Scan, ScanCondition
 from orderwire.pipeline.storage.reader.spelling import literal, quoted
 from orderwire.pipeline.storage.reader.versions import microseconds
-from orderwire.pipeline.views.rows import TagNames, TagRows
+from orderwire.pipeline.views.rows import SeriesNames, TagRows
 from orderwire.pipeline.views.series import related_topics
 from orderwire.server.console.tables.schema import (
     chosen,
@@ -211,10 +211,10 @@ class Scanner:
         return parts
 
 
-def _tag_names(view: View) -> list[TagNames]:
+def _tag_names(view: View) -> list[SeriesNames]:
     """Return disjoint names that include the view's tags, and the deaths that end their values."""
     deaths = {death for topic in view.topic for death in related_topics(topic)[1]}
-    names = [TagNames({*view.topic} - deaths, view.tag), TagNames(deaths)]
+    names = [SeriesNames({*view.topic} - deaths, view.tag), SeriesNames(deaths)]
     return [each for each in names if each.topics]
 
 

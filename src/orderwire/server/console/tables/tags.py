@@ -7,7 +7,7 @@ from orderwire.pipeline.storage.reader.extremes import COLUMNS
 from orderwire.pipeline.storage.reader.scans import Scan
 from orderwire.pipeline.storage.reader.spelling import literal
 from orderwire.pipeline.views.last import last_values
-from orderwire.pipeline.views.rows import ARRIVAL, SERIES_TOPIC, TagNames, TagRows
+from orderwire.pipeline.views.rows import ARRIVAL, SERIES_TOPIC, SeriesNames, TagRows
 from orderwire.server.console.polling import Row
 from orderwire.server.console.tables.scans import Scanner
 from orderwire.server.console.tables.selection import require_tags
@@ -48,7 +48,7 @@ def read_tags(table: Scanner, view: View) -> Row:
     times = (
         f"SELECT {SERIES_TOPIC} AS topic, tag, epoch_us(_time) AS micros, micros AS latest "
         f"FROM ({known.query} UNION ALL {searched}) UNION ALL "
-        f"SELECT topic, tag, NULL, micros FROM {rows.within(TagNames(), [], untimed)}"
+        f"SELECT topic, tag, NULL, micros FROM {rows.within(SeriesNames(), [], untimed)}"
     )
     conditions = ["topic IS NOT NULL", "tag IS NOT NULL"]
     conditions += (f"(contains(lower(topic), {it}) OR contains(lower(tag), {it}))" for it in words)
