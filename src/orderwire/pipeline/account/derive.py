@@ -13,7 +13,7 @@ from orderwire.pipeline.account.report import Assumption, Coverage, GapReport
 from orderwire.pipeline.account.sources import SourceAccount
 from orderwire.pipeline.account.topics import IngestedSamples, TopicAccount
 from orderwire.pipeline.sequences.spans import NO_TIME, Numbers, Series, Span, has_expired, joined
-from orderwire.records.bridged import MQTT
+from orderwire.records.bridged import records_unnumbered
 from orderwire.records.status.gaps import Gap, kept_patterns
 from orderwire.records.status.runs import StatusSource
 
@@ -139,12 +139,12 @@ def _with_publishers(
     return [gap for own in by_source.values() for gap in own]
 
 
-def _is_mqtt(source: StatusSource) -> bool:
-    return any(run.identity.kind in MQTT.bridges for run in source.current)
+def _is_unnumbered(source: StatusSource) -> bool:
+    return any(records_unnumbered(run.identity.kind) for run in source.current)
 
 
 def _vouched_ns(source: StatusSource) -> int:
-    """Return the end of an MQTT bridge's account. Later rows cannot show that none was dropped."""
+    """Return the end of the account of unnumbered messages, whose later rows cannot show a loss."""
     return (max(run.covered_ns for run in source.runs) // NS_PER_MS + 1) * NS_PER_MS - 1
 
 
@@ -174,7 +174,7 @@ def _coverage(
             key = gap.source, gap.topic
             counts[key][gap.state] += gap.count
             times[key] += [time for time in (gap.start_ns, gap.end_ns) if time is not None]
-    vouched = {each.name: _vouched_ns(each) for each in sources if _is_mqtt(each)}
+    vouched = {each.name: _vouched_ns(each) for each in sources if _is_unnumbered(each)}
     for key, known in times.items():
         if key[0] in vouched:
             times[key] = [min(time, vouched[key[0]]) for time in known]

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 
 from orderwire.base import NS_PER_MS, NS_PER_S
+from orderwire.records.bridged import records_unnumbered
 from orderwire.records.status.runs import LONG_SHUTDOWN, Run, StatusSource, renamings
 from orderwire.server.console.polling import Row
 
@@ -190,7 +191,7 @@ def _unconfirmed_s(run: Run, now_ms: int) -> float:
 
     A healthy DDS bridge can be a minute behind, because it waits for earlier samples.
     """
-    if run.identity.kind != "mqtt":
+    if not records_unnumbered(run.identity.kind):
         return 0
     lag_s = (run.heartbeat.time_ns - run.covered_ns) / NS_PER_S
     return lag_s + _age_s(run.logged_ms, now_ms) if lag_s > USUAL_LAG_S else 0
