@@ -39,7 +39,7 @@ QUEUED_IN_STOP = "queued_in_stop"
 MAYBE_REPEATED = "maybe_repeated"
 """Reason of a `Drop`: messages were stored that may have been stored before."""
 MARKED = QUEUED, QUEUED_IN_STOP, MAYBE_REPEATED
-"""The reasons that are no loss. They have no count, so release 0.8.0 lists them as `unknown`."""
+"""The reasons that are no loss. They have no count."""
 FORGOTTEN_WRITERS = ""
 """Writer of a `WriterPresence`: it spans the periods of all unlisted writers."""
 
