@@ -3,7 +3,9 @@
 import asyncio
 import contextlib
 import os
+import queue
 import re
+import select
 import signal
 import socket
 import subprocess
@@ -21,6 +23,7 @@ from polling import DEADLINE_S
 from orderwire import Fifo, Participant, Topic, sync
 from orderwire.broker.replication.settings import Mode
 from orderwire.cli.main import main
+from orderwire.net.addresses import split_address
 from orderwire.net.monitoring import monitor
 from orderwire.server.broker import BrokerProcess
 from orderwire_lab.chaos.cluster_process import ClusterProcess
@@ -173,6 +176,24 @@ def test_a_participant_reports_its_counters_and_a_blocked_event_loop(monkeypatch
         assert get(anna.http, "/healthz")[0] == 0
 
     asyncio.run(run())
+
+
+def test_a_probe_gets_its_status_only_together_with_its_text(monkeypatch):
+    """Otherwise a process that exits between the two would cut the response short."""
+    end_headers, was_sent = monitor._Handler.end_headers, queue.SimpleQueue()
+
+    def observed(handler):
+        end_headers(handler)
+        was_sent.put(bool(select.select([client], [], [], 0)[0]))
+
+    monkeypatch.setattr(monitor._Handler, "end_headers", observed)
+    with (
+        contextlib.closing(monitor.Monitor("127.0.0.1:0")) as served,
+        socket.create_connection(split_address(served.address), DEADLINE_S) as client,
+    ):
+        client.sendall(b"GET /readyz HTTP/1.0\r\n\r\n")
+        assert not was_sent.get(timeout=DEADLINE_S)
+        assert client.recv(4_096).endswith(b"\r\n\r\nstarting\n")
 
 
 def test_a_taken_or_malformed_address_is_reported():

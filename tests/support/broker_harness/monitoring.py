@@ -1,27 +1,23 @@
 """Probe and scrape a server's --http endpoint."""
 
-import urllib.error
-import urllib.request
+from contextlib import closing
+from http.client import HTTPConnection, IncompleteRead
 
 from polling import DEADLINE_S, Poller
 from prometheus_client.parser import text_string_to_metric_families
 
 from orderwire_lab.chaos.ports import free_address as free_address
 
-_OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
 
 def get(address, path, **headers):
-    """Return the status and body; status 0 if nothing listens."""
-    request = urllib.request.Request(f"http://{address}{path}", headers=headers)
+    """Return the status and body; status 0 if nothing listens, or the server ends meanwhile."""
     try:
-        response = _OPENER.open(request, timeout=DEADLINE_S)
-    except urllib.error.HTTPError as error:
-        response = error
-    except OSError:
+        with closing(HTTPConnection(address, timeout=DEADLINE_S)) as connection:
+            connection.request("GET", path, headers=headers)
+            with connection.getresponse() as response:
+                return response.status, response.read().decode()
+    except (OSError, IncompleteRead):
         return 0, ""
-    with response:
-        return response.status, response.read().decode()
 
 
 class Scrape:

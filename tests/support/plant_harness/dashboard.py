@@ -107,8 +107,14 @@ class Dashboard:
         self._connect, self._idle = connect, []
         stack.callback(lambda: [each.close() for each in self._idle])
         self._threads = stack.enter_context(ThreadPoolExecutor(PANELS))
-        self.refreshes = []
-        """Those of `opened`."""
+        self._refreshes, self._refreshing = [], None
+
+    @property
+    def refreshes(self):
+        """Those of `opened`. Raises the error that has ended them, if any."""
+        if self._refreshing and self._refreshing.done():
+            self._refreshing.result()
+        return self._refreshes
 
     def refresh(self, statements):
         """Return the rows or the error of each statement."""
@@ -139,13 +145,13 @@ class Dashboard:
             while not closed.wait(0.1 if errors else REFRESH_S):  # expires
                 was_ready = is_ready()
                 errors = [each for each in self.refresh(statements) if isinstance(each, Exception)]
-                self.refreshes.append(Refresh(errors, was_ready and is_ready()))
+                self._refreshes.append(Refresh(errors, was_ready and is_ready()))
 
         closed = threading.Event()
         with ThreadPoolExecutor(1) as thread:
-            refreshing = thread.submit(keep_refreshing)
+            self._refreshing = thread.submit(keep_refreshing)
             try:
                 yield
             finally:
                 closed.set()
-            refreshing.result()
+            self._refreshing.result()

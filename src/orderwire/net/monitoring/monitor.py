@@ -310,6 +310,7 @@ class _Server(ThreadingTCPServer):
 class _Handler(BaseHTTPRequestHandler):
     server: _Server
     timeout = _CLIENT_TIMEOUT_S
+    wbufsize = -1  # one write, so that an exit cannot separate a probe's status from its text
 
     def do_GET(self) -> None:
         host = re.sub(r":\d*$", "", self.headers.get("Host", "localhost")).strip("[]")
