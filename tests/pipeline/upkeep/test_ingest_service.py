@@ -22,7 +22,13 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from lake_harness import device_payloads, gap_commands, reference_plant
 from lake_harness.inline_spark import inline_spark
 from loopback import free_members
-from plant_harness.checker import Batch, row_faults, stored_rows
+from plant_harness.checker import (
+    Batch,
+    faults_without_disruption,
+    is_settled,
+    reported_gaps,
+    stored_rows,
+)
 from plant_harness.site import GUIDE, Site, local_blocks, wait
 from polling import DEADLINE_S, NEVER_S
 from process_harness.systemd_unit import Unit
@@ -240,12 +246,13 @@ def test_the_plants_two_services(tmp_path, monkeypatch, killed):
         site.mosquitto.publish("plant/boiler", lines=['{"celsius": 95}'])
         wait(up, lambda: has_topics(lake, kept | {each.stored_topic for each in reference}))
         wait(up, lambda: has_added(ports["9100"], Lake(lake).rows("plant") + 1))  # one has expired
-        rows = stored_rows(site)
-        faults = row_faults([published], [each for each in rows if each.topic not in kept], [])
-        assert faults == ([], [])
+        wait(up, lambda: is_settled(lake, published.end))
+        rows, gaps = stored_rows(site), reported_gaps(lake)
+        own = [each for each in rows if each.topic not in kept]
+        assert faults_without_disruption([published], own, gaps) == ([], [])
         first = min(row.time for topic, row, _ in rows if topic in kept and topic.startswith("v3/"))
         assert first.replace(microsecond=0) == began
-        gap_commands.run("lake", "gaps", f"--lake={lake}", status=0)
+        gap_commands.run("lake", "gaps", f"--lake={lake}", status=1 if gaps else 0)
 
         run = subprocess.run(
             [sys.executable, "-c", DUCKDB_QUERY, lake / "plant"], capture_output=True, text=True

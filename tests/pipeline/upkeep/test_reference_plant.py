@@ -12,7 +12,16 @@ import pymysql
 import pytest
 from broker_harness.monitoring import Scrape
 from lake_harness.reference_plant import SETTINGS, Message, Row
-from plant_harness.checker import DELAY_MAX, Batch, Gap, Stored, are_equal, row_faults
+from plant_harness.checker import (
+    DELAY_MAX,
+    Batch,
+    Gap,
+    Stored,
+    are_equal,
+    faults_without_disruption,
+    row_faults,
+    stored_rows,
+)
 from plant_harness.dashboard import METER, PANELS, Refresh
 from plant_harness.day import Day, bare
 from plant_harness.site import until, wait
@@ -36,8 +45,8 @@ def reading(topic, value, at, clock=None):
 
 
 def nothing_is_missing(day):
-    """On a busy machine, messages can be late without a disruption."""
-    return {each.state for each in day.check_rows()} <= {"late"}
+    gaps = day.check_rows()
+    return faults_without_disruption(day.batches, stored_rows(day.site), gaps) == ([], [])
 
 
 def last_value(day, topic):
@@ -209,7 +218,7 @@ def test_the_table_equals_the_devices_logs_after_each_disruption(tmp_path, mosqu
             mosquitto_loses_its_sessions(day)
             recovered = datetime.now(UTC)
             day.publish(*day.next_round())
-            assert all(it.end <= recovered for it in day.check_rows() if it.state != "late")
+            assert all(it.end <= recovered for it in day.check_rows() if not it.is_delay)
         day.check_panels()
         assert day.ask("SELECT count(DISTINCT _key) >= 2000 FROM plant") == [(1,)]
         assert any(each.was_ready for each in day.dashboard.refreshes)
@@ -261,6 +270,16 @@ def test_the_checker_accepts_what_is_marked_and_listed(rows, gaps):
 )
 def test_the_checker_rejects_lost_repeated_late_and_misplaced_rows(rows, gaps, missing, wrong):
     assert tuple(map(len, row_faults([SENT], rows, gaps))) == (missing, wrong)
+
+
+def test_without_a_disruption_the_checker_accepts_only_delays_and_no_loss():
+    stalled, lost = ([Gap("unknown", NOW, NOW + HOUR, it)] for it in ("stalled", "server_queue"))
+    late = [stored(NOW + HOUR, "queued")]
+    assert faults_without_disruption([SENT], late, stalled + covering("late")) == ([], [])
+    assert faults_without_disruption([SENT], late, stalled).wrong == late
+    assert len(faults_without_disruption([SENT], [], stalled).missing) == 1
+    with pytest.raises(AssertionError, match="server_queue"):
+        faults_without_disruption([SENT], [stored()], lost)
 
 
 def test_the_checker_rejects_the_arrival_for_a_reading_that_has_its_own_time():

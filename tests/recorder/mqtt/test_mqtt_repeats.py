@@ -74,13 +74,13 @@ def test_each_of_several_equal_readings_has_one_record(plant, event, changes, op
 
 
 @pytest.mark.parametrize("reached", ["spool", "log"])
-def test_a_kill_before_the_acknowledgement_repeats_and_loses_nothing(plant, log, tmp_path, reached):
+def test_a_kill_before_the_acknowledgement_repeats_and_loses_nothing(plant, log, reached):
     options = ["--mqtt-client-id=bridge", *["--no-spool"] * (reached == "log")]
     site = plant(*STOCK)
     site.start(*options)
     site.publish(["first", "second"])
     until(lambda: len(site.marked()) == 2)
-    (receipts,) = tmp_path.rglob("*receipts")
+    (receipts,) = site.state.rglob("*receipts")
     site.link.loses_acknowledgements = True
     with suspended(log.pid):
         site.publish(["ON"] * 5)
@@ -163,7 +163,7 @@ def test_sparkplug_numbers_continue_across_repeats(plant):
     ],
 )
 def test_an_earlier_retained_value_is_current_unless_the_server_has_restarted(
-    plant, tmp_path, event, protocol, mark
+    plant, event, protocol, mark
 ):
     site = plant(*STOCK, "autosave_interval 0")
     site.start(f"--protocol={protocol}")
@@ -174,7 +174,7 @@ def test_an_earlier_retained_value_is_current_unless_the_server_has_restarted(
     store(site, 1)
     site.save_server()
     site.publish(["ON"], retain=True)
-    until(lambda: [it.stat().st_size for it in tmp_path.rglob("mqtt-retained")] == [16 + 2 * 16])
+    until(lambda: [it.stat().st_size for it in site.state.rglob("mqtt-retained")] == [16 + 2 * 16])
     site.link.cut()
     if event == "kill":
         site.kill()

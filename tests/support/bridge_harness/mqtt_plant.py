@@ -4,6 +4,7 @@ import re
 import signal
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from bridge_harness.processes import Bridge, Mosquitto
 from broker_harness.persistent_topics import consume
@@ -35,7 +36,10 @@ class Plant:
         url = (self.link or self.server).url
         options = f"--url={url}", f"--brokers={log}", "--durability=persistent"
         options += f"--prefix={self._name}", f"--kafka-topic={self._name}", "--in=a/#"
-        self._start = partial(Bridge, stack, folder, "mqtt", *options)
+        self.state = Path(stack.enter_context(TemporaryDirectory(dir="/dev/shm")))
+        """Holds the default spool. On a disk, a sync that other tests delay would be a gap."""
+        env = {"XDG_STATE_HOME": str(self.state)}
+        self._start = partial(Bridge, stack, folder, "mqtt", *options, env=env)
 
     def start(self, *options):
         self._runs += 1

@@ -51,6 +51,11 @@ class Gap(NamedTuple):
     end: datetime | None
     reason: str | None = None
 
+    @property
+    def is_delay(self):
+        """Whether a busy processor or disk can cause it without any disruption."""
+        return self.state == "late" or self.reason in ("stalled", "paused")
+
 
 class Faults(NamedTuple):
     missing: list[tuple[str, Row]]
@@ -158,6 +163,12 @@ def row_faults(batches, stored, gaps):
     left = (reading for readings in waiting.values() for reading in readings)
     missing = [(topic, row) for topic, row, batch in left if not _may_be_missing(batch, gaps)]
     return Faults(missing, wrong)
+
+
+def faults_without_disruption(batches, stored, gaps):
+    """Like `row_faults`, but only a delay may be listed, and it excuses no missing reading."""
+    assert all(each.is_delay for each in gaps), gaps
+    return row_faults(batches, stored, [each for each in gaps if each.state == "late"])
 
 
 def _may_be_missing(batch, gaps):
