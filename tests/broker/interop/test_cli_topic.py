@@ -1,13 +1,16 @@
 """`orderwire topic` against a real broker: a file goes in and comes out byte for byte."""
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from broker_harness.persistent_topics import produce
 from click.testing import CliRunner, Result
 
 from orderwire.cli.main import main
+from orderwire.kafka.clients.reader import RangeScan
 from orderwire.server.broker import BrokerProcess
 
 
@@ -37,6 +40,21 @@ def test_file_goes_in_and_comes_out(
     assert wrote == copied == {**expected, "bytes": size}
     assert (tmp_path / "copy").read_bytes() == source.read_bytes()
     assert call(broker, "read", topic).stdout_bytes == source.read_bytes()
+
+
+def test_reading_continues_if_a_fetch_ends_before_the_acknowledged_records(broker, monkeypatch):
+    """So does one from a new leader of Apache Kafka. Here, the last record follows the fetch."""
+    write, on_log_end = partial(produce, broker.address, "cli-stale"), RangeScan._on_log_end
+
+    def end_early(scan, key, offset):
+        monkeypatch.undo()
+        write([{"value": b"second"}])
+        on_log_end(scan, key, offset)
+
+    write([{"value": b"first "}])
+    monkeypatch.setattr(RangeScan, "_on_log_end", end_early)
+    done = call(broker, "read", "cli-stale")
+    assert (done.exit_code, done.stdout) == (0, "first second")
 
 
 def test_topics_are_created_described_and_deleted(broker: BrokerProcess) -> None:

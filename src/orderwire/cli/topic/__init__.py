@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
+from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
@@ -27,7 +29,7 @@ from orderwire.cli.shell.decoding import DisplayDecoder
 from orderwire.cli.shell.help import OWN, SectionedCommand
 from orderwire.cli.shell.output import EXIT_FAILED, emit, emit_json, escape_controls, progress
 from orderwire.cli.topic.retention import AGE_KEYS, warn_of_restore
-from orderwire.kafka.clients.reader import WHOLE, KafkaReader, key_of
+from orderwire.kafka.clients.reader import WHOLE, KafkaReader, Key, key_of
 from orderwire.pipeline.decoding.csv_header import with_csv_header
 from orderwire.records.names import ALIASES_TOPIC, any_name, kafka_name
 from orderwire.records.schema_topic import LogSchemas
@@ -430,11 +432,13 @@ def delete_records(
         emit_json({"topic": topic, "partitions": rows})
 
 
-def _offsets(admin: Any, topic: str, indexes: list[int], spec: Any) -> dict[int, int]:
+def _offsets(admin: Any, topic: str, indexes: list[int], spec: Any, **more: Any) -> dict[int, int]:
     from confluent_kafka import TopicPartition
 
     wanted = {TopicPartition(topic, index): spec for index in indexes}
-    request = functools.partial(admin.list_offsets, wanted, request_timeout=_ATTEMPT_SECONDS)
+    request = functools.partial(
+        admin.list_offsets, wanted, request_timeout=_ATTEMPT_SECONDS, **more
+    )
     found: dict[Any, Any] = _results(admin, request, topic)
     return {place.partition: result.offset for place, result in found.items()}
 
@@ -734,6 +738,25 @@ def _decoding(servers: Servers) -> Callable[[Any], bytes | None]:
     return show
 
 
+def _beyond(servers: Servers, ends: Mapping[Key, int]) -> dict[Key, range]:
+    """Return the committed offsets that follow these ends of a scan.
+
+    A new leader of Apache Kafka serves fetches before its high watermark has caught up, so they can
+    end before acknowledged records. It delays only the answer to this request.
+    """
+    from confluent_kafka import IsolationLevel
+
+    admin, latest = _admin(servers), _api().OffsetSpec.latest()
+    ranges = {}
+    for topic, keys in groupby(sorted(ends), itemgetter(0)):
+        indexes = [index for _, index in keys]
+        found = _offsets(
+            admin, topic, indexes, latest, isolation_level=IsolationLevel.READ_COMMITTED
+        )
+        ranges |= {(topic, at): range(ends[topic, at], end) for at, end in found.items()}
+    return {key: offsets for key, offsets in ranges.items() if offsets}
+
+
 def _messages(
     servers: Servers,
     partitions: list[tuple[str, int]],
@@ -752,27 +775,30 @@ def _messages(
 
     settings = {"fetch.wait.max.ms": _FOLLOW_WAIT_MS} if follow else {}
     with closing(servers.client(KafkaReader, **settings)) as reader:
-        ranges = dict.fromkeys(partitions, WHOLE)
         stalled_s = math.inf if follow else READ_SECONDS
-        scan = reader.scan(ranges, waits=follow, stalled_s=stalled_s, on_error=on_error)
-        while scan.positions and not (follow and corrupt):
-            try:
-                records = scan.poll()
-            except TimeoutError:
-                topic = min(scan.positions)[0]
-                indexes = sorted(index for name, index in scan.positions if name == topic)
-                progress(
-                    f"{topic}: timed out after {READ_SECONDS} s without a message; partitions"
-                    f" {indexes} are offline or wait for a repair"
-                )
-                sys.exit(EXIT_FAILED)
-            for record in records:
+        ranges = dict.fromkeys(partitions, WHOLE)
+        for waits in (follow, True):  # the second scan reads what the first has ended before
+            scan = reader.scan(ranges, waits=waits, stalled_s=stalled_s, on_error=on_error)
+            while scan.positions and not (follow and corrupt):
+                try:
+                    records = scan.poll()
+                except TimeoutError:
+                    topic = min(scan.positions)[0]
+                    indexes = sorted(index for name, index in scan.positions if name == topic)
+                    progress(
+                        f"{topic}: timed out after {READ_SECONDS} s without a message; partitions"
+                        f" {indexes} are offline or wait for a repair"
+                    )
+                    sys.exit(EXIT_FAILED)
+                for record in records:
+                    if losses:
+                        losses.at_record(record)
+                    yield record
                 if losses:
-                    losses.at_record(record)
-                yield record
-            if losses:
-                losses.at_ends(scan.log_ends)
-                if follow:
-                    losses.report()
+                    losses.at_ends(scan.log_ends)
+                    if follow:
+                        losses.report()
+            if waits or not (ranges := _beyond(servers, scan.log_ends)):
+                break
     if corrupt:
         raise click.ClickException("; ".join([*corrupt, _REPAIR]))
