@@ -128,14 +128,25 @@ async def test_a_later_founding_fences_the_earlier_one_through_the_log(brokers, 
 
 
 @asynchronous
-async def test_the_accepted_samples_of_a_dead_client_are_logged(orderwire_broker, name):
+async def test_the_accepted_samples_of_a_dead_client_are_logged(
+    orderwire_broker, name, monkeypatch
+):
+    commit, accepted, has_left = HubTransactions.commit, asyncio.Event(), asyncio.Event()
+
+    async def commit_late(self, records, register):
+        if records:
+            accepted.set()
+            await has_left.wait()
+        await commit(self, records, register)
+
     async with service(orderwire_broker, name) as group:
         await group.writer.flush(DEADLINE_S)
-        state = domain_of(group.a)._hub._sessions.state
+        monkeypatch.setattr(HubTransactions, "commit", commit_late)
         group.writer.write_many(numbers(3))
-        while not state.ticket:
-            await asyncio.sleep(0)
-        await group.client.close(linger_s=0)
+        await accepted.wait()
+        with pytest.raises(PersistenceError, match="3 samples are unacknowledged"):
+            await group.client.close(linger_s=0)
+        has_left.set()
         assert await data(group.readers[1], 3) == numbers(3)
         assert await values(orderwire_broker, name) == numbers(3)
 
