@@ -747,7 +747,7 @@ def _beyond(servers: Servers, ends: Mapping[Key, int]) -> dict[Key, range]:
     from confluent_kafka import IsolationLevel
 
     admin, latest = _admin(servers), _api().OffsetSpec.latest()
-    ranges = {}
+    ranges: dict[Key, range] = {}
     for topic, keys in groupby(sorted(ends), itemgetter(0)):
         indexes = [index for _, index in keys]
         found = _offsets(
