@@ -114,12 +114,13 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def new_topic(servers: str) -> Callable[..., str]:
-    """Make a topic of four partitions with a fresh name."""
+    """Make a topic of four partitions with a fresh name. It keeps records with old times too."""
     admin = AdminClient({"bootstrap.servers": servers, "log_level": 0})
 
     def make(prefix: str, partitions: int = 4) -> str:
         name = f"{prefix}-{uuid.uuid4().hex[:8]}"
-        (made,) = admin.create_topics([NewTopic(name, partitions, 1)]).values()
+        topic = NewTopic(name, partitions, 1, config={"retention.ms": "-1"})
+        (made,) = admin.create_topics([topic]).values()
         made.result(DEADLINE_S)
         return name
 
